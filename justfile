@@ -9,8 +9,8 @@ export PATH := justfile_directory() / "target/tools/bin" + ":" + env("PATH")
 previous_release := "ab67ac3"
 previous_binary := quote(justfile_directory() / "target/programs/pontoon-previous")
 
-# The commands, packages and modules in bench/ that have type annotations. Unit tests are checked only if they are named here.
-typed_bench_scripts := "{count,large,sizing,sweep,*.py,lib/{compare,control_plane,failover,overload,scaling,soak,sweep},lib/soak/test_verdict.py,lib/common/{cgroups,limits,scripts,security}.py}"
+# The commands in bench/ and their library. Unit tests have no type annotations.
+bench_scripts := "{compare,count,faults,pgo,report,sweep,lib}"
 
 [private]
 list:
@@ -44,8 +44,8 @@ lint-scripts:
     shellcheck .ci/* scripts/{build-image,check-crates,check-etcd-commands,check-image-swap,check-readme-compose,copy-dependencies,install-crates,run-suite,setup,test-programs}.sh \
         crates/cli/src/tools/init/install-service.sh tests/kubernetes/{forward-api-server,kubeadm/shim/systemctl}
     actionlint
-    ruff check --extend-exclude 'bench/**/test_*' bench/{{ typed_bench_scripts }} scripts/package.py tests/kubernetes
-    cd bench && mypy --strict --follow-imports=skip --scripts-are-modules --exclude /test_ {{ typed_bench_scripts }} ../scripts/package.py
+    ruff check bench/{{ bench_scripts }} scripts/package.py tests/kubernetes
+    cd bench && mypy --strict --follow-imports=skip --scripts-are-modules --exclude /test_ {{ bench_scripts }} ../scripts/package.py
     mypy --strict tests/kubernetes/*.py tests/kubernetes/kubeadm
     diff tests/clients/go/main.go <(gofmt tests/clients/go/main.go)
     cargo deny --locked check bans licenses sources

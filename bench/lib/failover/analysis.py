@@ -1,16 +1,17 @@
-"""Turns what the clients of `failover.py` recorded into its table. Nothing here does I/O or reads a clock.
+"""Turns what the clients recorded into the result of a trial. Nothing here does I/O or reads a clock.
 
 All times are seconds on one monotonic clock.
 """
 
 from __future__ import annotations
 
-import json
-import statistics
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
+
+from lib.client.gateway import Claim
+from lib.common.markdown import plural
 
 Interval = tuple[float, float]
 
@@ -52,15 +53,6 @@ class Trial:
     remarks: tuple[str, ...] = ()
     # The failed requests of the clients of the faulty member, which `errors` omits.
     own_errors: int = 0
-
-
-@dataclass(frozen=True)
-class Claim:
-    """A member reported that it is the leader."""
-
-    at: float
-    member: int
-    term: int
 
 
 def longest_gap(acknowledged: Sequence[float], start: float, end: float) -> float:
@@ -118,62 +110,3 @@ def describe_leader_changes(elected: Sequence[Claim], first: Claim, fault: float
         return changes
     terms = plural(elected[-1].term - first.term, "new term")
     return f"{changes} and {terms}, the first after {elected[0].at - fault:.1f} s"
-
-
-def plural(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
-def duration(seconds: float) -> str:
-    return f"{seconds * 1000:.0f} ms" if seconds < 0.9995 else f"{seconds:.2f} s"
-
-
-def gap_cell(trials: Sequence[Trial]) -> str:
-    failed = [trial for trial in trials if not trial.recovered]
-    if len(trials) == 1:
-        return "**no recovery**" if failed else duration(trials[0].gap_s)
-    if failed:
-        return f"**no recovery** in {len(failed)} of {len(trials)} trials"
-    gaps = [trial.gap_s for trial in trials]
-    return f"{duration(statistics.median(gaps))}, worst {duration(max(gaps))} of {len(trials)}"
-
-
-def cells(trials: Sequence[Trial]) -> list[str]:
-    """The gap, the errors of all trials on the healthy members and on the faulty one, the median throughput
-    share, and the remarks."""
-    shares = [trial.throughput_share for trial in trials if trial.throughput_share is not None]
-    remarks = Counter(remark for trial in trials for remark in trial.remarks)
-    return [
-        gap_cell(trials),
-        f"{sum(trial.errors.total() for trial in trials):,}",
-        f"{sum(trial.own_errors for trial in trials):,}",
-        f"{statistics.median(shares):.0%}" if shares else "n/a",
-        "; ".join(text if len(trials) == 1 else f"{text} ({count}×)" for text, count in remarks.items()),
-    ]
-
-
-def table(stores: Sequence[str], rows: Sequence[tuple[str, Sequence[Sequence[Trial]]]]) -> str:
-    """Each row has a title and the trials of each store. No trials means that the measurement failed. The
-    remarks follow as a list."""
-    figure_names = ("longest gap", "failed requests", "failed on the faulty member", "throughput")
-    columns = [f"{figure}: {store}" for figure in figure_names for store in stores]
-    lines = [["fault", *columns], ["---", *["---:"] * len(columns)]]
-    notes = []
-    for title, results in rows:
-        figures = (cells(trials) if trials else ["not measured", "n/a", "n/a", "n/a", ""] for trials in results)
-        gaps, errors, own_errors, shares, remarks = zip(*figures, strict=True)
-        lines.append([title, *gaps, *errors, *own_errors, *shares])
-        notes += [f"- {title}, {store}: {text}." for store, text in zip(stores, remarks, strict=True) if text]
-    text = "\n".join(f"| {' | '.join(line)} |" for line in lines)
-    return "\n".join([text, "", *notes]) if notes else text
-
-
-def as_json(versions: dict[str, str], rows: Sequence[tuple[str, Sequence[Sequence[Trial]]]]) -> str:
-    """The rows of `table` with every trial, for `bar_charts.py`. `versions` has the stores in their order."""
-    faults = {
-        title: {
-            store: [vars(trial) for trial in trials] for store, trials in zip(versions, results, strict=True)
-        }
-        for title, results in rows
-    }
-    return json.dumps({"versions": versions, "faults": faults}, indent=1)

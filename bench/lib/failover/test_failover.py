@@ -1,26 +1,23 @@
-"""The analysis and the clients of `failover.py`. `python3 -m unittest discover bench` runs these."""
+"""The analysis and the clients of the failover benchmark."""
 
 import asyncio
 import contextlib
 import unittest
-from collections import Counter
 from time import monotonic
 
+from lib.client.gateway import Claim, read_response
+from lib.cluster.dns import respond
 from lib.failover.analysis import (
-    Claim,
     Record,
     Timeline,
-    Trial,
     analyze,
-    cells,
     describe_leader_changes,
     describe_new_leader,
     elections,
     longest_gap,
-    table,
 )
-from lib.failover.dns import respond
-from lib.failover.load import WRITERS, MemberLoad, Workload, read_response
+from lib.failover.tables import gap
+from lib.failover.load import WRITERS, MemberLoad, Workload
 
 TIMELINE = Timeline(before=(0, 10), during=(20, 25), end=25)
 
@@ -28,10 +25,6 @@ TIMELINE = Timeline(before=(0, 10), during=(20, 25), end=25)
 def writes(*ranges):
     times = [float(at) for one in ranges for at in one]
     return Record(acknowledged=times, completed=list(times))
-
-
-def trial(gap_s, recovered=True, errors=0, share=1.0, remarks=()):
-    return Trial(gap_s, recovered, Counter(timeout=errors), share, remarks)
 
 
 class Gaps(unittest.TestCase):
@@ -64,7 +57,7 @@ class Trials(unittest.TestCase):
         self.assertEqual((result.gap_s, result.throughput_share), (1, 0))
 
     def test_no_baseline_gives_no_share(self):
-        self.assertEqual(cells([analyze([writes(range(11, 25))], TIMELINE)])[3], "n/a")
+        self.assertIsNone(analyze([writes(range(11, 25))], TIMELINE).throughput_share)
 
     def test_errors_count_from_the_fault(self):
         records = [Record(errors=[(9, "timeout"), (11, "timeout")]), Record(errors=[(12, "HTTP 503")])]
@@ -115,28 +108,13 @@ class Dns(unittest.TestCase):
 
 
 class Table(unittest.TestCase):
-    def test_several_trials_give_median_worst_and_all_errors(self):
-        trials = [trial(0.02, errors=1, share=0.5), trial(1.5, errors=2, share=2), trial(0.03, share=0.9)]
-        self.assertEqual(cells(trials), ["30 ms, worst 1.50 s of 3", "3", "0", "90%", ""])
+    def test_gap_is_the_median_of_the_trials(self):
+        trials = [{"gap_s": gap_s, "recovered": True} for gap_s in (0.02, 0.03, 1.5)]
+        self.assertEqual(gap(trials), (0.03, "30 ms"))
 
     def test_median_does_not_hide_a_trial_without_recovery(self):
-        trials = [trial(0.02), trial(0.02), trial(8, recovered=False)]
-        self.assertEqual(cells(trials)[0], "**no recovery** in 1 of 3 trials")
-
-    def test_stores_share_a_row(self):
-        rows = [
-            ("Pause", [[trial(0.05)], [trial(7, False, 4, 0, ("no leader",))]]),
-            ("Loss", [[], [trial(1)]]),
-        ]
-        self.assertEqual(
-            table(["A", "B"], rows).splitlines()[2:],
-            [
-                "| Pause | 50 ms | **no recovery** | 0 | 4 | 0 | 0 | 100% | 0% |",
-                "| Loss | not measured | 1.00 s | n/a | 0 | n/a | 0 | n/a | 100% |",
-                "",
-                "- Pause, B: no leader.",
-            ],
-        )
+        trials = [{"gap_s": 0.02, "recovered": recovered} for recovered in (True, False, True)]
+        self.assertEqual(gap(trials), (None, "no recovery in 1 of 3 trials"))
 
 
 class Clients(unittest.IsolatedAsyncioTestCase):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from lib.sweep.meter import OOM_KILLED, Result
-from lib.sweep.system import BASELINE, ETCD, PONTOON
+from lib.cluster.builds import BASELINE, ETCD, PONTOON
 
 FIGURES = ("value", "cpu_s", "rss_mib", "client_cpu_s", "p50_ms", "p99_ms")
 # A mark applies if Pontoon's figure, divided by that of the other system, exceeds the threshold.

@@ -7,7 +7,7 @@ import re
 import zlib
 from collections.abc import Iterable
 
-from lib.sweep.protobuf import Message, fields, read_varint
+from lib.client.protobuf import Message, fields, read_varint
 
 # The create and mod revisions of a KeyValue. A delete event has only the latter.
 REVISIONS = re.compile(rb"(?:\x10[\x80-\xff]*.)?\x18([\x80-\xff]*.)", re.DOTALL)

@@ -7,7 +7,7 @@ import contextlib
 import http.client
 import json
 
-from lib.sweep.grpc import HOST, CallFailed
+from lib.client.grpc import HOST, CallFailed
 
 
 def connect(port: int) -> contextlib.closing[http.client.HTTPConnection]:

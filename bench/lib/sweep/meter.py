@@ -7,9 +7,9 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from lib.sweep.system import System
+from lib.cluster.processes import Processes
+from lib.common.procfs import MIB
 
-MIB = 1 << 20
 # The start of `Result.failure` if the member exceeded the memory limit of its cgroup.
 OOM_KILLED = "OOM-killed"
 
@@ -35,24 +35,24 @@ class Result:
 
 
 class Meter:
-    def __init__(self, system: System) -> None:
-        self.system = system
+    def __init__(self, processes: Processes) -> None:
+        self.processes = processes
         self.result = Result()
 
     @contextlib.contextmanager
     def timed(self, settle: bool = False) -> Iterator[None]:
         """With `settle`, the CPU time and memory include the background work that follows."""
-        self.system.reset_rss()
-        cpu_s = self.system.cpu_s()
+        self.processes.reset_rss()
+        cpu_s = self.processes.cpu_s()
         client_cpu_s = time.process_time()
         began = time.perf_counter()
         yield
         self.result.value = time.perf_counter() - began
         self.result.client_cpu_s = time.process_time() - client_cpu_s
         if settle:
-            self.system.settle()
-        self.result.cpu_s = self.system.cpu_s() - cpu_s
-        self.result.rss_mib = self.system.sample_rss() / MIB
+            self.processes.settle()
+        self.result.cpu_s = self.processes.cpu_s() - cpu_s
+        self.result.rss_mib = self.processes.sample_rss() / MIB
 
     def record_puts(self, latencies_s: Sequence[float]) -> None:
         ordered = sorted(latencies_s)

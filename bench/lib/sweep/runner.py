@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import shutil
 import signal
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
-from lib.common.clusters import Failed
 from lib.sweep.groups.group import Group, Row
 from lib.sweep.meter import Meter, Result
 
@@ -26,35 +24,30 @@ def plan(rows: Sequence[Row], is_selected: Callable[[Row], bool]) -> list[Row]:
     return planned[::-1]
 
 
-def run(group: Group, rows: Sequence[Row], timeout_s: float) -> Generator[tuple[Row, Result], None, None]:
-    """Yields a result for every row. Closing the iterator stops the members and removes their data."""
-    group.system.root.mkdir()
+def run(group: Group, rows: Sequence[Row], timeout_s: float) -> Iterator[tuple[Row, Result]]:
+    """Yields a result for every row."""
     failed: list[Row] = []
     obstacle = ""
     needs_recovery = False
-    try:
-        for row in rows:
-            if needs_recovery and not obstacle:
-                failure = attempt(group, group.recover, timeout_s)
-                obstacle = failure and f"the restart after a failed row also failed: {failure}"
-            if obstacle or row.needs in failed:
-                result = Result(failure=f"skipped: {obstacle or 'a row that it needs failed'}")
-                needs_recovery = False
-            else:
-                result = measure(group, row, timeout_s)
-                needs_recovery = bool(result.failure)
-            if result.failure:
-                failed.append(row)
-                if row.is_set_up and not obstacle:
-                    obstacle = "the set-up failed"
-            yield row, result
-    finally:
-        group.system.kill_all()
-        shutil.rmtree(group.system.root)
+    for row in rows:
+        if needs_recovery and not obstacle:
+            failure = attempt(group, group.recover, timeout_s)
+            obstacle = failure and f"the restart after a failed row also failed: {failure}"
+        if obstacle or row.needs in failed:
+            result = Result(failure=f"skipped: {obstacle or 'a row that it needs failed'}")
+            needs_recovery = False
+        else:
+            result = measure(group, row, timeout_s)
+            needs_recovery = bool(result.failure)
+        if result.failure:
+            failed.append(row)
+            if row.is_set_up and not obstacle:
+                obstacle = "the set-up failed"
+        yield row, result
 
 
 def measure(group: Group, row: Row, timeout_s: float) -> Result:
-    meter = Meter(group.system)
+    meter = Meter(group.cluster.processes)
 
     def act() -> None:
         digest = row.action(meter)
@@ -75,7 +68,7 @@ def attempt(group: Group, action: Callable[[], None], timeout_s: float) -> str:
             action()
     except TimedOut:
         failure = f"timed out after {timeout_s:g} s"
-    except (Exception, Failed) as error:
+    except Exception as error:
         failure = f"{type(error).__name__}: {error}"
     else:
         failure = ""

@@ -13,11 +13,11 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from lib.sweep.api import PUT, put
-from lib.sweep.grpc import CallFailed, Connection
-from lib.sweep.member import Member
+from lib.client.api import PUT, put
+from lib.client.grpc import CallFailed, Connection
+from lib.cluster.member import Member
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import Message
+from lib.client.protobuf import Message
 from lib.sweep.values import value_of
 
 # The member already has this traffic when the row starts.

@@ -2,10 +2,10 @@
 
 import unittest
 
-from lib.sweep import report
+from lib.sweep import tables
 from lib.sweep.comparison import Comparison
 from lib.sweep.meter import Result
-from lib.sweep.system import BASELINE, ETCD, PONTOON
+from lib.cluster.builds import BASELINE, ETCD, PONTOON
 
 
 def row(etcd, baseline, pontoon):
@@ -41,5 +41,5 @@ class ComparisonTest(unittest.TestCase):
 
     def test_table_shows_a_row_with_a_missing_system(self):
         partial = Comparison("row", {ETCD: [Result(2.0)], PONTOON: [Result(1.0)]})
-        line = report.tables([partial], [ETCD, BASELINE, PONTOON]).splitlines()[2]
+        line = tables.tables([partial], [ETCD, BASELINE, PONTOON]).splitlines()[2]
         self.assertEqual(line.split()[:6], ["row", "2.000", "-", "1.000", "0.50×", "-"])

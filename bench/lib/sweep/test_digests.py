@@ -3,8 +3,8 @@
 import unittest
 
 from lib.sweep.digests import event_bytes_digest, mod_order_digest, range_digest, watch_digest
-from lib.sweep.grpc import Stream
-from lib.sweep.protobuf import blob, decode, ends_with, num
+from lib.client.grpc import Stream
+from lib.client.protobuf import blob, decode, ends_with, num
 
 
 def pair(key, revision, value=b"value"):

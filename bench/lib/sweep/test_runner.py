@@ -1,15 +1,16 @@
 """Tests of the sweep's row selection and failure handling, with groups that start no members."""
 
-import tempfile
 import time
 import unittest
 from pathlib import Path
 
-from lib.common import scripts
+from lib.cluster.builds import PONTOON, Build
+from lib.cluster.cluster import Cluster
 from lib.sweep import runner
 from lib.sweep.groups.group import Group, Row, Settings
-from lib.sweep.system import PONTOON, System
+from lib.sweep.operations import GROUPS
 
+CLUSTER = Cluster(Build(PONTOON, Path()))
 SETTINGS = Settings(1.0, memoryview(b""))
 
 
@@ -26,9 +27,8 @@ def fail(_):
 
 class RunnerTest(unittest.TestCase):
     def failures(self, *rows):
-        with tempfile.TemporaryDirectory() as root:
-            self.group = Stub(System(PONTOON, Path(), Path(root, "system")), SETTINGS)
-            return [result.failure for _, result in runner.run(self.group, rows, timeout_s=0.5)]
+        self.group = Stub(CLUSTER, SETTINGS)
+        return [result.failure for _, result in runner.run(self.group, rows, timeout_s=0.5)]
 
     def test_plan_adds_set_up_and_indirect_dependencies(self):
         compact = Row("compact", id)
@@ -52,8 +52,8 @@ class RunnerTest(unittest.TestCase):
         self.assertEqual(failures, ["timed out after 0.5 s", ""])
 
     def test_rows_have_unique_names_and_follow_their_dependencies(self):
-        for group in scripts.load("sweep").GROUPS.values():
-            rows = group(System(PONTOON, Path(), Path()), SETTINGS).rows()
+        for group in GROUPS.values():
+            rows = group(CLUSTER, SETTINGS).rows()
             self.assertEqual(len({row.name for row in rows}), len(rows))
             for index, row in enumerate(rows):
                 self.assertIn(row.needs, [None, *rows[:index]])

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from lib.sweep.api import AUTH, PUT, RANGE, put, under
+from lib.client.api import AUTH, PUT, RANGE, put, under
 from lib.sweep.digests import range_digest
 from lib.sweep.groups.group import IN_FLIGHT, Group
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import blob, decode, num
+from lib.client.protobuf import blob, decode, num
 from lib.sweep.values import value_of
 
 LOGIN = blob(1, b"app") + blob(2, b"password")

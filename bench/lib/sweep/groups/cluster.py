@@ -6,18 +6,17 @@ import signal
 from functools import partial
 
 from lib.sweep import gateway
-from lib.sweep.api import RANGE, TXN, put, txns
+from lib.client.api import RANGE, TXN, put, txns
 from lib.sweep.digests import json_digest, range_digest
 from lib.sweep.groups import auth, leases, watches
 from lib.sweep.groups.group import Row
 from lib.sweep.groups.replicated import Replicated
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import blob, fields
-from lib.sweep.system import cpu_s
+from lib.client.protobuf import blob, fields
 from lib.sweep.values import value_of
 
 
-class Cluster(Replicated):
+class SmallRequests(Replicated):
     def transactions(self, meter: Meter) -> object:
         puts = (put(b"/txn/%d" % index, value_of(index, 256)) for index in range(128 * self.scaled(300)))
         return self.write(meter, TXN, list(txns(puts, 128)))
@@ -40,10 +39,10 @@ class Cluster(Replicated):
 
     def command_line(self, meter: Meter) -> object:
         arguments = [f"--endpoints={self.member.url}", "get", "first"]
-        cpu = sum(map(cpu_s, self.system.running))
+        cpu = self.cluster.processes.running_cpu_s()
         with meter.timed():
-            outputs = {self.system.run("etcdctl", *arguments) for _ in range(self.scaled(50))}
-        cpu = sum(map(cpu_s, self.system.running)) - cpu
+            outputs = {self.cluster.run_tool("etcdctl", *arguments) for _ in range(self.scaled(50))}
+        cpu = self.cluster.processes.running_cpu_s() - cpu
         meter.result.note = f"the members used {cpu:.2f} s"
         return sorted(outputs)
 

@@ -9,14 +9,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from lib.common.limits import memory_limit
-from lib.common.processes import on_disk
-from lib.sweep.api import txns
+from lib.cluster.limits import memory_limit
+from lib.common.procfs import MIB, on_disk
+from lib.client.api import txns
 from lib.sweep.groups.group import Row
 from lib.sweep.groups.kubernetes import Kubernetes
-from lib.sweep.grpc import CallFailed
-from lib.sweep.meter import MIB, OOM_KILLED, Meter, Result
-from lib.sweep.system import ETCD
+from lib.client.grpc import CallFailed
+from lib.sweep.meter import OOM_KILLED, Meter, Result
 
 LIMIT_MIB = 256
 # Pontoon does not start with less.
@@ -37,12 +36,12 @@ class ColdCache(Kubernetes):
     def load(self, meter: Meter) -> object:
         self.choose_keys()
         # etcd reads all entries since its last snapshot into memory, and would be killed before it serves a request.
-        flags = ["--snapshot-count=10"] if self.system.name == ETCD else []
+        flags = ["--snapshot-count=10"] if self.cluster.build.is_etcd else []
         return self.fill(meter, txns(self.generation(0), 50), *flags)
 
     def recover(self) -> None:
         """Each row starts the member itself."""
-        self.system.kill_all()
+        self.cluster.stop()
 
     def cold(self, meter: Meter, action: Callable[[Meter], object]) -> object:
         limit_mib = max(MIN_LIMIT_MIB, self.scaled(LIMIT_MIB))
@@ -54,11 +53,12 @@ class ColdCache(Kubernetes):
         with contextlib.ExitStack() as stack:
             wrapper = memory_limit(stack, limit_mib)
             stack.callback(self.member.stop)
-            self.member.start(wrapper=wrapper)
+            self.member.wrapper = wrapper
+            self.member.start()
             phase = "startup"
             try:
                 self.revision()
-                self.system.settle()
+                self.cluster.processes.settle()
                 self.member.evict()
                 phase = "the list"
                 return action(meter)

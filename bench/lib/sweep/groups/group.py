@@ -6,14 +6,14 @@ import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from lib.sweep.api import RANGE, revision_of
+from lib.client.api import RANGE, revision_of
 from lib.sweep.digests import range_digest
-from lib.sweep.grpc import Connection
-from lib.sweep.member import Member
+from lib.client.grpc import Connection
+from lib.cluster.member import Member
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import Message, blob
+from lib.client.protobuf import Message, blob
 from lib.sweep.steady_puts import steady_puts
-from lib.sweep.system import System
+from lib.cluster.cluster import Cluster
 
 IN_FLIGHT = 64
 
@@ -47,9 +47,10 @@ class Group:
     # The member that the client uses.
     member: Member
 
-    def __init__(self, system: System, settings: Settings) -> None:
-        self.system = system
+    def __init__(self, cluster: Cluster, settings: Settings) -> None:
+        self.cluster = cluster
         self.settings = settings
+        # Those of the cluster's members that last longer than one row.
         self.members: list[Member] = []
 
     def rows(self) -> list[Row]:
@@ -57,7 +58,7 @@ class Group:
 
     def recover(self) -> None:
         """Restarts the members after a failed row, which may have left them stopped or busy."""
-        self.system.kill_all()
+        self.cluster.stop()
         for member in self.members:
             member.start()
         for member in self.members:
@@ -65,7 +66,7 @@ class Group:
         self.use_leader()
 
     def use_leader(self) -> None:
-        self.system.settle()
+        self.cluster.processes.settle()
         self.member = next(member for member in self.members if member.is_leader())
 
     def scaled(self, count: int) -> int:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from lib.sweep import gateway
-from lib.sweep.api import (
+from lib.client.api import (
     ASCENDING,
     BY_MOD_REVISION,
     BY_VALUE,
@@ -28,9 +28,9 @@ from lib.sweep.api import (
 from lib.sweep.digests import json_digest, mod_order_digest, watch_digest
 from lib.sweep.groups.group import IN_FLIGHT, Row
 from lib.sweep.groups.store import Store
-from lib.sweep.member import Member
+from lib.cluster.member import Member
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import Message, blob, ends_with, num
+from lib.client.protobuf import Message, blob, ends_with, num
 from lib.sweep.values import value_of
 
 

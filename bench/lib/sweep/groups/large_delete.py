@@ -7,13 +7,13 @@ import random
 import select
 from functools import partial
 
-from lib.sweep.api import DELETE, PREV_KV, PUT, WATCH, put, txns, under
+from lib.client.api import DELETE, PREV_KV, PUT, WATCH, put, txns, under
 from lib.sweep.digests import event_bytes_digest, watch_digest
 from lib.sweep.groups.group import Row
 from lib.sweep.groups.store import Store
-from lib.sweep.grpc import Connection
+from lib.client.grpc import Connection
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import Message, blob, ends_with
+from lib.client.protobuf import Message, blob, ends_with
 from lib.sweep.steady_puts import steady_puts
 from lib.sweep.values import value_of
 

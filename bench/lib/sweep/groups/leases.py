@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from functools import partial
 
-from lib.sweep.api import COUNT_ONLY, LEASE, RANGE, TXN, put, txns, under
+from lib.client.api import COUNT_ONLY, LEASE, RANGE, TXN, put, txns, under
 from lib.sweep.groups.group import IN_FLIGHT, Group
-from lib.sweep.grpc import Connection
+from lib.client.grpc import Connection
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import Message, blob, decode, num
+from lib.client.protobuf import Message, blob, decode, num
 
 
 def lease_ids(group: Group, first: int = 1) -> list[int]:

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-from lib.sweep.api import PUT, RANGE, put
+from lib.client.api import PUT, RANGE, put
 from lib.sweep.digests import range_digest
 from lib.sweep.groups.group import Group
-from lib.sweep.member import Member, Tls
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import blob
+from lib.client.protobuf import blob
 from lib.sweep.values import value_of
 
 
 class Replicated(Group):
     """The members start empty, and the client uses the leader."""
 
-    def bootstrap(self, meter: Meter, size: int, tls: Tls | None = None) -> object:
-        self.system.kill_all()
-        self.members = [Member(self.system, tls) for _ in range(size)]
+    def bootstrap(self, meter: Meter, size: int) -> object:
+        for member in self.members:
+            member.remove()
+        self.members = [self.cluster.add_member() for _ in range(size)]
         with meter.timed():
-            for member in self.members:
-                member.peers = self.members
-                member.start()
+            self.cluster.start()
             self.members[0].retry(PUT, put(b"first", b"write"))
         self.use_leader()
         # The checksum covers the version, which a repeated put increases.

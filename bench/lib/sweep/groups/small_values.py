@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from functools import partial
 
-from lib.sweep.api import COUNT_ONLY, KEYS_ONLY, put, txns
+from lib.client.api import COUNT_ONLY, KEYS_ONLY, put, txns
 from lib.sweep.groups.group import IN_FLIGHT, Row
 from lib.sweep.groups.store import Store
 from lib.sweep.meter import Meter
@@ -22,7 +23,9 @@ class SmallValues(Store):
         self.keys = [b"/small/%d/%016x" % (index % 10, rng.getrandbits(64)) for index in range(self.scaled(1_000_000))]
         updated = rng.sample(self.keys, len(self.keys) // 5)
         puts = (put(key, value_of(index, 100)) for index, key in enumerate(self.keys + updated))
-        return self.fill(meter, list(txns(puts, 128)))
+        # A transaction may write a key only once, so the updates start a new one.
+        inserts = list(txns(itertools.islice(puts, len(self.keys)), 128))
+        return self.fill(meter, [*inserts, *txns(puts, 128)])
 
     def delete_tenth(self, meter: Meter) -> object:
         deleted = self.delete(meter, b"/small/3/")

@@ -8,8 +8,8 @@ import signal
 import time
 from collections.abc import Callable, Iterable
 
-from lib.common.processes import on_disk
-from lib.sweep.api import (
+from lib.common.procfs import MIB, on_disk
+from lib.client.api import (
     COMPACT,
     COUNT_ONLY,
     DELETE,
@@ -24,10 +24,9 @@ from lib.sweep.api import (
 )
 from lib.sweep.digests import range_digest
 from lib.sweep.groups.group import Group, Row
-from lib.sweep.member import Member
-from lib.sweep.meter import MIB, Meter
-from lib.sweep.protobuf import Message, blob, decode, fields, num
-from lib.sweep.system import ETCD
+from lib.cluster.member import Member
+from lib.sweep.meter import Meter
+from lib.client.protobuf import Message, blob, decode, fields, num
 
 
 class Store(Group):
@@ -38,7 +37,7 @@ class Store(Group):
 
     def fill(self, meter: Meter, transactions: Iterable[bytes], *flags: str) -> object:
         """Starts the member, and sends one transaction at a time. Concurrent ones would commit in any order."""
-        self.member = Member(self.system)
+        self.member = self.cluster.add_member()
         self.members = [self.member]
         self.member.start(*flags)
         self.revision()
@@ -74,7 +73,7 @@ class Store(Group):
         with meter.timed():
             self.member.start()
             self.member.retry(RANGE, blob(1, self.keys[0]))
-        self.system.settle()
+        self.cluster.processes.settle()
         return self.contents(self.member)
 
     def terminate(self, meter: Meter) -> object:
@@ -84,13 +83,13 @@ class Store(Group):
         with self.connect() as connection, meter.timed():
             response = connection.call(MAINTENANCE + "HashKV")
         if revision_of(response) == self.loaded_revision:
-            meter.result.hashkv = None if self.system.name == ETCD else decode(response).get(2, 0)
+            meter.result.hashkv = None if self.cluster.build.is_etcd else decode(response).get(2, 0)
         else:
             self.record_hash(meter, self.loaded_revision)
         return self.contents(self.member)
 
     def record_hash(self, meter: Meter, revision: int) -> None:
-        if self.settings.compares_hashes and self.system.name != ETCD:
+        if self.settings.compares_hashes and not self.cluster.build.is_etcd:
             with self.connect() as connection:
                 meter.result.hashkv = decode(connection.call(MAINTENANCE + "HashKV", num(1, revision))).get(2, 0)
 
@@ -124,18 +123,19 @@ class Store(Group):
         with self.connect() as connection, meter.timed():
             stream = connection.start(MAINTENANCE + "Snapshot", b"", messages.append)
             connection.until(lambda: stream.is_closed)
-        with (self.system.root / "backup.db").open("wb") as file:
+        with (self.cluster.directory / "backup.db").open("wb") as file:
             file.writelines(decode(message).get(3, b"") for message in messages)
             meter.result.note = f"{file.tell() / MIB:.0f} MiB"
             os.fsync(file.fileno())
         return None
 
     def restore(self, meter: Meter) -> object:
-        member = Member(self.system)
-        backup = self.system.root / "backup.db"
+        member = self.cluster.add_member()
+        member.peers = [member]
+        backup = self.cluster.directory / "backup.db"
         with meter.timed():
             began = time.perf_counter()
-            self.system.run("etcdutl", "snapshot", "restore", str(backup), *member.identity())
+            self.cluster.run_tool("etcdutl", "snapshot", "restore", str(backup), *member.identity())
             meter.result.note = f"the tool took {time.perf_counter() - began:.2f} s"
             member.start()
             member.retry(RANGE, blob(1, self.keys[0]))
@@ -146,9 +146,9 @@ class Store(Group):
 
     def join(self, meter: Meter) -> object:
         """Adds a learner, and removes it afterwards."""
-        member = Member(self.system)
+        member = self.cluster.add_member()
         revision = self.revision()
-        member.peers.append(self.member)
+        member.peers = [member, self.member]
         with meter.timed():
             with self.connect() as connection:
                 added = connection.call(MEMBER + "Add", blob(1, member.peer_url.encode()) + num(2, 1))
@@ -159,7 +159,7 @@ class Store(Group):
         with self.connect() as connection:
             connection.call(MEMBER + "Remove", num(1, member_id))
         member.remove()
-        self.system.settle()
+        self.cluster.processes.settle()
         return contents
 
     def delete(self, meter: Meter, prefix: bytes) -> object:

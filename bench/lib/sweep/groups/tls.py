@@ -2,28 +2,20 @@
 
 from __future__ import annotations
 
-import ssl
 from functools import partial
 
-from lib.common.security import Security
-from lib.sweep.api import RANGE, SERIALIZABLE
+from lib.client.api import RANGE, SERIALIZABLE
 from lib.sweep.digests import range_digest
 from lib.sweep.groups.group import IN_FLIGHT, Row
 from lib.sweep.groups.replicated import Replicated
-from lib.sweep.member import Tls
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import blob
+from lib.client.protobuf import blob
 
 
 class MutualTls(Replicated):
     def create(self, meter: Meter) -> object:
-        root = self.system.root
-        security = Security(root)
-        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        client.load_verify_locations(root / "ca.crt")
-        client.load_cert_chain(root / "tls.crt", root / "tls.key")
-        client.set_alpn_protocols(["h2"])
-        return self.bootstrap(meter, 3, Tls(security.server_flags, client))
+        self.cluster.enable_tls()
+        return self.bootstrap(meter, 3)
 
     def handshakes(self, meter: Meter) -> object:
         responses = []

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import time
 
-from lib.sweep.api import PUT, WATCH, put
+from lib.client.api import PUT, WATCH, put
 from lib.sweep.digests import watch_digest
 from lib.sweep.groups.group import IN_FLIGHT, Group
 from lib.sweep.meter import Meter
-from lib.sweep.protobuf import Message, blob
+from lib.client.protobuf import Message, blob
 from lib.sweep.values import value_of
 
 
