@@ -53,6 +53,7 @@ pub async fn run(server: Server, config: BootstrapConfig) {
         fetch_warning: LogLimit::default(),
         isolated: Stopwatch::default(),
         leaderless: Stopwatch::default(),
+        is_peer_behind: false,
     };
     loop {
         if keeper.replica.identity().cluster_id() != 0 {
@@ -81,12 +82,20 @@ struct Keeper {
     fetch_warning: LogLimit<WARNING_SECONDS>,
     isolated: Stopwatch,
     leaderless: Stopwatch,
+    /// Whether a peer had an older key, or none, in the last round that queried the peers.
+    is_peer_behind: bool,
 }
 
 /// The response of a member of this cluster.
 struct Response {
     url: String,
     reply: IdentifyReply,
+}
+
+impl Response {
+    fn key_version(&self) -> Option<KeyVersion> {
+        self.reply.key.as_ref().and_then(KeyVersion::reported)
+    }
 }
 
 impl Keeper {
@@ -106,7 +115,12 @@ impl Keeper {
             || !own.has_leader
             || own.keys.is_closed && self.has_down_link()
         {
-            let (responses, repairing) = self.query(&own, is_changing).await;
+            // A member that started closed and without a key is settled as soon as it has created one. Its peers
+            // may need no key themselves, so they query it only at its request.
+            let (responses, repairing) = self.query(&own, is_changing || self.is_peer_behind).await;
+            self.is_peer_behind = responses
+                .iter()
+                .any(|response| response.key_version() < KeyVersion::reported(&own.keys));
             let is_alone = responses.is_empty() && repairing.is_empty();
             self.report_isolation(own.keys.is_closed && !own.has_leader && is_alone);
             for url in repairing.iter().filter(|_| !own.has_leader) {
@@ -280,14 +294,13 @@ impl Keeper {
 
     async fn fetch_newer_key(&mut self, responses: &[Response]) {
         let mut problem = None;
-        for Response { url, reply } in responses {
-            if reply.key.as_ref().and_then(KeyVersion::reported) <= KeyVersion::reported(&self.keys.status())
-            {
+        for response in responses {
+            if response.key_version() <= KeyVersion::reported(&self.keys.status()) {
                 continue;
             }
-            problem = self.fetch_key(url).await.err();
+            problem = self.fetch_key(&response.url).await.err();
             if problem.is_none() {
-                tracing::info!(from = reply.name, "received the cluster key");
+                tracing::info!(from = response.reply.name, "received the cluster key");
             }
         }
         if self.fetch_failing.update(problem.is_some()) >= GRACE

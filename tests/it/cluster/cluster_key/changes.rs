@@ -1,6 +1,7 @@
 //! Enabling and disabling authentication, and changing the key.
 
 use super::*;
+use crate::support::proxy::Link;
 
 #[test(multi_thread)]
 #[ignore = "timing"]
@@ -65,6 +66,27 @@ async fn leader_that_removes_itself_does_not_get_the_next_key() {
         .await;
         await_protected(&cluster, member).await;
     }
+}
+
+/// As in a rolling restart that introduces credentials. The peers cannot reach the member while it creates the key.
+#[test(multi_thread)]
+#[ignore = "gate"]
+async fn first_member_that_needs_a_key_announces_it_until_its_peers_have_it() {
+    let mut cluster = Cluster::start_with(3, &["--bcrypt-cost=4"]).await;
+    cluster.await_metric(0, "pontoon_feature_level", 8).await;
+    cluster.terminate(0).await;
+    cluster.await_ready().await;
+    cluster.set_link(0, Link::Cut);
+    cluster.set_flags(&["--bcrypt-cost=4", &password_flag(&cluster)]);
+    cluster.spawn(0);
+    cluster.await_logged(0, "created a cluster key").await;
+    // By now, the requests that it sent before it had the key have been handled.
+    cluster.await_logged(0, "cannot serve requests").await;
+    cluster.set_link(0, Link::Up);
+    for peer in [1, 2] {
+        cluster.await_logged(peer, "received the cluster key").await;
+    }
+    put_value(&cluster, 0).await;
 }
 
 /// The second time, the returning member is needed for the quorum, and only a follower has the key.
