@@ -127,6 +127,7 @@ messages! {
         own_ca_untrusted() =
             "the other side " ["does not trust the CA of the certificate"] " presented to it";
         own_certificate_refused() = "the other side " ["refused the certificate presented to it"];
+        handshake_refused(alert) = ["the server refused our certificate or TLS settings"] ": {alert}";
         own_name_refused() =
             "the other side " ["refused the certificate presented to it"] " after the TLS handshake: \
              check its log, and its peer-cert-allowed-cn and peer-cert-allowed-hostname";

@@ -53,9 +53,7 @@ pub async fn find_mismatch(address: &Address, tls: Option<Arc<ClientTls>>) -> Op
 
 fn describe(refusal: &io::Error) -> String {
     match refusal.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(rustls::Error::AlertReceived(_)) => {
-            format!("the server refused our certificate or TLS settings: {refusal}")
-        }
+        Some(rustls::Error::AlertReceived(_)) => message::handshake_refused(refusal),
         _ => refusal.to_string(),
     }
 }
