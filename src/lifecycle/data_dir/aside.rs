@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use super::durable_fs::{cannot_write, create_dir_durably, ignore_missing, rename_dir, sync_dir};
-use super::member_file::{COPY, MemberFile, parse_id};
+use super::durable_fs::{cannot_write, ignore_missing, rename_dir, sync_dir};
+use super::member_file::{MemberFile, parse_id};
 use super::own_files::{self, OWN_DIR};
 use super::{DataDir, Recovery};
 
@@ -67,11 +67,7 @@ impl DataDir {
     /// new location.
     pub fn set_aside(self) -> anyhow::Result<PathBuf> {
         let aside = next_path(&self.root, &list(&self.root)?);
-        let moved = if self.path == self.root {
-            move_top_level(&self.root, &aside)
-        } else {
-            rename_aside(&self.path, &aside).and_then(|()| sync_dir(&self.root.join("member")))
-        };
+        let moved = rename_aside(&self.path, &aside).and_then(|()| sync_dir(&self.root.join("member")));
         moved.with_context(|| cannot_write(&self.root))?;
         Ok(aside)
     }
@@ -88,19 +84,6 @@ fn rename_aside(own: &Path, aside: &Path) -> io::Result<()> {
     rename_dir(own, aside)
 }
 
-/// Moves a member that Pontoon 0.1.0 created.
-fn move_top_level(root: &Path, aside: &Path) -> io::Result<()> {
-    create_dir_durably(&root.join("member"))?;
-    create_dir_durably(aside)?;
-    // `member.toml` moves last, so that the next start completes an interrupted move.
-    for name in ["wal", "snapshots", "state", "running", COPY, "member.toml"] {
-        ignore_missing(rename_dir(&root.join(name), &aside.join(name)))?;
-        sync_dir(aside)?;
-        sync_dir(root)?;
-    }
-    ignore_missing(std::fs::remove_file(root.join("lock")))
-}
-
 /// If a recovery from an old member has begun, makes it the current member again.
 pub(super) fn finish_recovery(root: &Path) -> anyhow::Result<()> {
     let members = list(root)?;
@@ -108,7 +91,7 @@ pub(super) fn finish_recovery(root: &Path) -> anyhow::Result<()> {
         return Ok(());
     };
     let own = root.join(OWN_DIR);
-    let has_cluster = MemberFile::exists(&own) && MemberFile::read(&own)?.has_cluster();
+    let has_cluster = own_files::has_cluster(&own)?;
     let replace = || {
         if has_cluster {
             rename_aside(&own, &next_path(root, &members))?;
@@ -163,21 +146,5 @@ mod tests {
             assert_has_own_log(&second.path, second.member_id);
             assert_eq!(list(&root).unwrap().len(), 1);
         }
-    }
-
-    #[test]
-    fn member_in_the_layout_of_0_1_0_is_set_aside() {
-        let dir = tempfile::tempdir().unwrap();
-        let own = open_member(dir.path(), None).path().to_path_buf();
-        let data_dir = DataDir::open(&own, "db-0", None).unwrap();
-        let id = data_dir.member_id().unwrap();
-        assert_eq!(data_dir.path(), own);
-
-        assert_has_own_log(&data_dir.set_aside().unwrap(), id);
-        assert_eq!(
-            DataDir::open(&own, "db-0", None).unwrap().cluster_id().unwrap(),
-            0
-        );
-        assert_eq!(list(&own).unwrap()[0].member_id, id);
     }
 }

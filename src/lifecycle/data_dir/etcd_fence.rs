@@ -28,17 +28,16 @@ const NOTICE: &str = "This file keeps etcd from starting: the member's current d
 
 /// The fence of an open data directory.
 pub(super) struct EtcdFence {
-    /// `None` for a Pontoon 0.1.0 directory, which is not under `member/`.
-    root: Option<PathBuf>,
+    root: PathBuf,
     /// etcd's database, locked from the takeover until the fence is raised, so that etcd can't change it in
     /// between.
     database: Mutex<Option<File>>,
 }
 
 impl EtcdFence {
-    pub fn new(root: &Path, own: &Path, database: Option<File>) -> EtcdFence {
+    pub fn new(root: &Path, database: Option<File>) -> EtcdFence {
         EtcdFence {
-            root: (root != own).then(|| root.to_path_buf()),
+            root: root.to_path_buf(),
             database: Mutex::new(database),
         }
     }
@@ -46,9 +45,7 @@ impl EtcdFence {
     /// Raises the fence. The change is durable on return.
     pub fn raise(&self) -> io::Result<()> {
         let mut database = self.database.lock();
-        if let Some(root) = &self.root {
-            raise(root)?;
-        }
+        raise(&self.root)?;
         *database = None;
         Ok(())
     }

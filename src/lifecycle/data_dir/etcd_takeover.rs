@@ -37,7 +37,7 @@ pub(super) fn run(root: &Path, own: &Path, name: &str, wal_dir: Option<&Path>) -
         Ok(database)
     };
     let database = take_over().with_context(|| message::takeover_failed(root.display()))?;
-    Ok(EtcdFence::new(root, own, Some(database)))
+    Ok(EtcdFence::new(root, Some(database)))
 }
 
 fn lock_database(root: &Path) -> anyhow::Result<File> {

@@ -7,23 +7,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use pontoon_store::state::{EFFECT_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, TOKEN_LEVEL, USER_REVISION_LEVEL};
+use pontoon_store::state::TOKEN_LEVEL;
 use serde::{Deserialize, Serialize};
 
 use super::durable_fs::{cannot_write, ignore_missing, replace_file};
 use super::takeover_record::Takeover;
 use crate::raft::identity::random_id;
 
-/// The format of a new directory. It stays at this format while the member can still be downgraded.
-const FIRST_FORMAT: u32 = 1;
-/// The format whose versions may have stamps.
-const FORMAT_WITH_STAMPS: u32 = 2;
-/// The format that adds the auth revisions of users.
-const FORMAT_WITH_USER_REVISIONS: u32 = 3;
-/// The format whose log must be applied with effect limits.
-const FORMAT_WITH_EFFECT_LIMITS: u32 = 4;
-/// The format whose log must be applied with labels.
-const FORMAT_WITH_LABELS: u32 = 5;
+/// The format of the previous release. A directory keeps it while the member can still be downgraded.
+const PREVIOUS_FORMAT: u32 = 5;
 /// The newest format, whose state has tokens. A member rejects anything newer.
 const FORMAT: u32 = 6;
 
@@ -102,7 +94,7 @@ impl MemberFile {
     /// A new member with a random id.
     pub fn new(name: &str, restored: Option<RestoreOrigin>) -> MemberFile {
         MemberFile {
-            format: FIRST_FORMAT,
+            format: PREVIOUS_FORMAT,
             member_id: format!("{:x}", random_id()),
             cluster_id: "0".to_string(),
             name: name.to_string(),
@@ -171,11 +163,7 @@ impl MemberFile {
     /// of mistaking its state for corruption.
     pub fn raise_format(&mut self, feature_level: u32, dir: &Path) -> io::Result<()> {
         let needed = match feature_level {
-            ..HISTORY_LEVEL => FIRST_FORMAT,
-            HISTORY_LEVEL..USER_REVISION_LEVEL => FORMAT_WITH_STAMPS,
-            USER_REVISION_LEVEL..EFFECT_LEVEL => FORMAT_WITH_USER_REVISIONS,
-            EFFECT_LEVEL..LABEL_LEVEL => FORMAT_WITH_EFFECT_LIMITS,
-            LABEL_LEVEL..TOKEN_LEVEL => FORMAT_WITH_LABELS,
+            ..TOKEN_LEVEL => PREVIOUS_FORMAT,
             TOKEN_LEVEL.. => FORMAT,
         };
         if self.format >= needed {

@@ -28,7 +28,7 @@
 //! [`running_marker`] and [`history_id`] decide whether the applied state can be trusted, and [`durable_fs`]
 //! makes directories durable. [`restore`] fills a new directory from a backup, and [`etcd_takeover`] fills
 //! one from etcd's files. [`etcd_fence`] prevents etcd from starting afterwards, and [`force_new_cluster`]
-//! turns an existing member into a new cluster. [`migration`] converts the directories of Pontoon 0.2.0.
+//! turns an existing member into a new cluster. [`migrate`] converts the directories of earlier releases.
 //! [`aside`] keeps a pod's earlier members.
 
 pub mod archive_locations;
@@ -43,7 +43,7 @@ mod history_id;
 pub mod initial_state;
 mod layout;
 mod member_file;
-mod migration;
+mod migrate;
 pub mod obsolete;
 mod own_files;
 mod page_cache;
@@ -102,11 +102,10 @@ impl DataDir {
             )
         })?;
         let mut lock = DirLock::acquire(root)?;
-        for dir in [root, &root.join(own_files::OWN_DIR)] {
-            MemberFile::restore_if_missing(dir)?;
-        }
+        migrate::run(root, wal_dir)?;
+        MemberFile::restore_if_missing(&root.join(own_files::OWN_DIR))?;
         aside::finish_recovery(root)?;
-        let path = layout::prepare(root, wal_dir)?;
+        let path = layout::prepare(root)?;
         lock.add_lock_file(&path)?;
         if path.join(RESTORE_MARKER).exists() {
             bail!(
@@ -121,7 +120,7 @@ impl DataDir {
         let fence = if etcd_fence::has_etcd_data(root) {
             etcd_takeover::run(root, &path, name, wal_dir)?
         } else {
-            EtcdFence::new(root, &path, None)
+            EtcdFence::new(root, None)
         };
         let is_new = !MemberFile::exists(&path);
         let member = if is_new {
@@ -163,18 +162,19 @@ impl DataDir {
 
     /// Opens the directory of a stopped member, regardless of its name.
     pub fn open_offline(root: &Path, is_read_only: bool) -> anyhow::Result<DataDir> {
-        let path = layout::find(root)?;
+        let mut path = layout::find(root)?;
         let mut lock = DirLock::acquire(root)?;
         if is_read_only {
             lock.share_lock_file(&path)?;
         } else {
             // Otherwise the changes would make the member differ from its duplicates.
-            migration::run(root, None)?;
+            migrate::run(root, None)?;
+            path = layout::find(root)?;
             lock.add_lock_file(&path)?;
         }
         Ok(DataDir {
             root: root.to_path_buf(),
-            fence: Arc::new(EtcdFence::new(root, &path, None)),
+            fence: Arc::new(EtcdFence::new(root, None)),
             member: Arc::new(Mutex::new(MemberFile::read(&path)?)),
             trust_state: false,
             previous_exit: PreviousExit::Clean,

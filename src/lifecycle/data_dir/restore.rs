@@ -15,11 +15,11 @@ use pontoon_archive::backup::etcd_wal::{self, EtcdWal};
 use pontoon_archive::backup::{self, Backup, OpenError};
 
 use super::durable_fs::{DirLock, create_dir_durably, ignore_missing, sync_dir};
-use super::etcd_fence::{self, EtcdFence};
+use super::etcd_fence;
 use super::initial_state::{RestoreSummary, remove_state, write_state};
 use super::member_file::{MemberFile, RestoreOrigin};
 use super::own_files::OWN_DIR;
-use super::{DataDir, RESTORE_MARKER, RESTORED_SNAPSHOT, layout, migration, wal_dir};
+use super::{DataDir, RESTORE_MARKER, RESTORED_SNAPSHOT, layout, migrate, wal_dir};
 
 /// Entries that a file system or `--auto-tls` may leave in a data directory that has no member.
 const LEFTOVERS: [&str; 3] = ["lost+found", "fixtures", "tls"];
@@ -117,12 +117,13 @@ impl UnfinishedRestore {
             unused => unused,
         };
         let lock = lock?;
-        let dir = layout::prepare(root, wal_dir)?;
+        migrate::run(root, wal_dir)?;
+        let dir = layout::prepare(root)?;
         let mark = || {
             std::fs::write(dir.join(RESTORE_MARKER), "")?;
             sync_dir(&dir)?;
             // Without the fence, etcd would start here with an empty store.
-            EtcdFence::new(root, &dir, None).raise()?;
+            etcd_fence::raise(root)?;
             remove_state(&dir)?;
             if dir.join("wal").is_symlink() {
                 std::fs::remove_file(dir.join("wal"))?;
@@ -143,7 +144,7 @@ fn check_unused(root: &Path) -> anyhow::Result<()> {
         ensure!(
             has_no_files(&entry.path())
                 || LEFTOVERS.contains(&name.as_str())
-                || migration::is_leftover(root, &name)
+                || migrate::is_leftover(root, &name)
                 || name == "member" && is_unfinished(root),
             "--data-dir {} is not empty: it contains {name}; a restore creates a new member, so move the \
              old files away or choose another directory",

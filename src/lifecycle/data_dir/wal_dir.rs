@@ -108,7 +108,7 @@ pub(super) fn settle_duplicate(own: &Path) -> io::Result<()> {
 }
 
 /// The target is relative if it is inside the data directory, so that the data directory can be moved.
-fn link_target(root: &Path, own: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
+pub(super) fn link_target(root: &Path, own: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
     let root = root.canonicalize()?;
     let own = own.canonicalize()?;
     let dir = dir.canonicalize()?;

@@ -104,7 +104,7 @@ fn options(tls: &Tls, urls: &[String], data_dir: &Path, port: &str) -> anyhow::R
         Tls::Auto(protocol) => Ok(Some(Options {
             protocol: protocol.clone(),
             ..self_signed(
-                &auto_tls_dir(data_dir, port)?,
+                &auto_tls_dir(data_dir, port),
                 urls.iter().map(|url| host(url)).collect(),
             )?
             .into()
@@ -114,22 +114,8 @@ fn options(tls: &Tls, urls: &[String], data_dir: &Path, port: &str) -> anyhow::R
 
 /// The directory of a self-signed certificate. The path is the same as etcd's, because scripts pass its files
 /// to `etcdctl`, and because clients that trust the certificate must keep working after a takeover.
-///
-/// Release 0.1.0 used `tls/`. A certificate there stays in use for the same reason, and etcd's path is linked
-/// to it.
-fn auto_tls_dir(data_dir: &Path, port: &str) -> anyhow::Result<PathBuf> {
-    let fixtures = data_dir.join("fixtures");
-    let dir = fixtures.join(port);
-    let old = Path::new("tls").join(port);
-    if !data_dir.join(&old).join("cert.pem").exists() {
-        return Ok(dir);
-    }
-    if !dir.exists() {
-        std::fs::create_dir_all(&fixtures)
-            .and_then(|()| std::os::unix::fs::symlink(Path::new("..").join(&old), &dir))
-            .with_context(|| format!("cannot create {}", dir.display()))?;
-    }
-    Ok(data_dir.join(old))
+fn auto_tls_dir(data_dir: &Path, port: &str) -> PathBuf {
+    data_dir.join("fixtures").join(port)
 }
 
 /// The host of `https://host:port`.

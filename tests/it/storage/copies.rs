@@ -119,7 +119,7 @@ async fn state_of_another_history_is_rebuilt_from_the_log() {
     for (fixture, part, expected) in [
         (None, "member/pontoon/wal", "other"),
         (None, "member/pontoon/state", "kept"),
-        (Some(DIRECTORY_OF_0_1_0), "state", "kept"),
+        (Some(DIRECTORY_OF_0_1_0), "member/pontoon/state", "kept"),
     ] {
         let mut cluster = prepare(fixture).await;
         assert_eq!(read_after_mixing(&mut cluster, part).await, expected, "{part}");

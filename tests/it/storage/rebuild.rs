@@ -37,9 +37,9 @@ async fn take_snapshot(cluster: &Cluster) {
 }
 
 /// Starts the member and waits until it has garbage-collected the value files that it started with.
-async fn start_and_collect(cluster: &mut Cluster, state: &str) {
+async fn start_and_collect(cluster: &mut Cluster) {
     cluster.restart(0).await;
-    let state = cluster.members[0].data_dir().join(state);
+    let state = cluster.members[0].data_dir().join(STATE);
     wait_for(PATIENCE, "garbage collection", || async {
         (files_below(&state, "values").len() == 1).then_some(())
     })
@@ -72,7 +72,7 @@ async fn rebuild_after_compaction_starts() {
     assert!(cluster.terminate(0).await.success());
     std::fs::remove_dir_all(cluster.members[0].data_dir().join(STATE)).unwrap();
 
-    start_and_collect(&mut cluster, STATE).await;
+    start_and_collect(&mut cluster).await;
     assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
 }
 
@@ -80,7 +80,7 @@ async fn rebuild_after_compaction_starts() {
 async fn data_directory_stuck_under_0_1_0_starts() {
     let mut cluster = Cluster::prepare(1, &FLAGS).await;
     unpack("data-dir-1-stuck.tar.gz", &cluster.members[0].data_dir());
-    start_and_collect(&mut cluster, "state").await;
+    start_and_collect(&mut cluster).await;
     assert_values(&cluster, &[("a", "A"), ("b", "b"), ("c", "c")]).await;
 }
 
@@ -99,6 +99,6 @@ async fn damaged_dead_record_is_ignored() {
         flip_bit(&file, 7);
     }
 
-    start_and_collect(&mut cluster, STATE).await;
+    start_and_collect(&mut cluster).await;
     assert_values(&cluster, &[("k", "l")]).await;
 }

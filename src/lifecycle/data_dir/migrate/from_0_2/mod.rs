@@ -7,11 +7,7 @@
 //! ```
 //!
 //! A copy that followed the links has real files in their place. They are removed only if `member/` has the
-//! same bytes. Otherwise they are a second member, and [`layout`](super::layout) reports the conflict.
-//!
-//! The migration stores no progress. It derives its steps from the directory, and each step leaves a
-//! directory from which the remaining steps are derived again. 0.2.0 can open the result, and then adds its
-//! links again.
+//! same bytes. Otherwise they are a second member, and [`from_0_1`](super::from_0_1) reports the conflict.
 
 #[cfg(test)]
 mod tests;
@@ -21,11 +17,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use super::duplicate::{is_duplicate, leads_into};
-use super::durable_fs::{DirLock, cannot_write, sync_dir};
-use super::history_id;
-use super::member_file::MemberFile;
-use super::own_files::OWN_DIR;
+use crate::lifecycle::data_dir::duplicate::{is_duplicate, leads_into};
+use crate::lifecycle::data_dir::durable_fs::{DirLock, cannot_write, sync_dir};
+use crate::lifecycle::data_dir::history_id;
+use crate::lifecycle::data_dir::member_file::MemberFile;
+use crate::lifecycle::data_dir::own_files::OWN_DIR;
 
 const MEMBER_FILE: &str = "member.toml";
 const LINKS: [&str; 5] = ["running", "lock", "wal", "snapshots", MEMBER_FILE];
@@ -75,7 +71,6 @@ impl TopLevel {
     }
 }
 
-/// Migrates the directory, if 0.2.0 left anything in it. The caller must hold the [`DirLock`].
 pub(super) fn run(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<()> {
     let steps = plan(root, wal_dir)?;
     if steps.is_empty() {
@@ -95,7 +90,7 @@ pub(super) fn run(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<()> {
 }
 
 /// Whether the entry `name` of `--data-dir` is one that 0.2.0 created outside `member/`.
-pub(super) fn is_leftover(root: &Path, name: &str) -> bool {
+pub fn is_leftover(root: &Path, name: &str) -> bool {
     is_link(root, name) || [STATE, STATE_ID].contains(&name) && root.join(STATE_ID).exists()
 }
 
@@ -111,7 +106,10 @@ fn plan(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<Vec<Step>> {
     let top_level = TopLevel::of(root)?;
     let mut steps = Vec::new();
 
-    let is_state_linked = std::fs::read_link(own.join(STATE)).is_ok_and(|to| to == Path::new("../../state"));
+    let has_link = std::fs::read_link(own.join(STATE)).is_ok_and(|to| to == Path::new("../../state"));
+    // A member of 0.1.0 whose state is a mount point gets the same link, but has no `state.id`.
+    let has_state_id = [&own, root].iter().any(|dir| dir.join(STATE_ID).exists());
+    let is_state_linked = has_link && (has_state_id || !own.join(STATE).exists());
     if is_state_linked {
         steps.push(Step::Remove(own.join(STATE)));
     }
