@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pontoon_proto::input::ClusterSelector;
+use pontoon_store::state::PREVIOUS_LEVEL;
 use pontoon_transport::dns::parse_servers;
 use pontoon_transport::tls::protocol::is_weak;
 
@@ -18,7 +19,7 @@ use super::settings::{SETTINGS, Support};
 use super::sources::Values;
 use super::{feature_gates, kind, tls};
 
-/// A downgrade goes back one release, so no lower level is tested.
+/// The manual of 0.6.0 recommended this level. It is accepted, but selects that release's own level.
 const LOWEST_HELD_LEVEL: u32 = 6;
 /// The quota if none is set, as in etcd.
 const DEFAULT_QUOTA: u64 = 2 << 30;
@@ -182,9 +183,9 @@ impl Values {
             return Ok(None);
         }
         match self.get("max-feature-level").trim().parse::<u32>() {
-            Ok(level) if level >= LOWEST_HELD_LEVEL => Ok(Some(level)),
+            Ok(level) if level >= LOWEST_HELD_LEVEL => Ok(Some(level.max(PREVIOUS_LEVEL))),
             _ => bail!(
-                "{}: must be a feature level of at least {LOWEST_HELD_LEVEL}, which is that of 0.4.0",
+                "{}: must be a feature level of at least {PREVIOUS_LEVEL}, which is that of 0.6.0",
                 self.label("max-feature-level")
             ),
         }
@@ -224,6 +225,12 @@ impl Values {
             let label = self.label("bcrypt-cost");
             warnings.push(format!(
                 "{label} is not between 4 and 31: using {DEFAULT_BCRYPT_COST}"
+            ));
+        }
+        if self.get("max-feature-level").trim().parse() == Ok(LOWEST_HELD_LEVEL) {
+            let label = self.label("max-feature-level");
+            warnings.push(format!(
+                "{label} is too low: using {PREVIOUS_LEVEL}, because a downgrade can only go back to 0.6.0"
             ));
         }
         warnings.extend(self.missing_from_initial_cluster());

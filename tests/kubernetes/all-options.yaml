@@ -85,4 +85,4 @@ minReadySeconds: 3
 terminationGracePeriodSeconds: 300
 podSecurityContext: {runAsUser: 20000}
 securityContext: {runAsGroup: 20001}
-maxFeatureLevel: 6
+maxFeatureLevel: 7

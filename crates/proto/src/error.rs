@@ -165,8 +165,6 @@ errors! {
     PublicKeyNotFound = FailedPrecondition "pontoon: the user does not have this public key",
     /// The user has the maximum number of public keys: revoke one that is no longer used.
     TooManyPublicKeys = FailedPrecondition "pontoon: the user has 64 public keys, which is the limit",
-    /// Public keys require all members to run a version that supports them: finish the upgrade.
-    UpgradeUnfinished = FailedPrecondition "pontoon: some members run a version that does not know this yet",
     /// The role does not have the permission.
     PermissionNotGranted = FailedPrecondition "etcdserver: permission is not granted to the role",
     /// Authentication is not enabled.

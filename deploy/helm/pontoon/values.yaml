@@ -19,7 +19,7 @@ clusterDomain: cluster.local
 settings:
   auto-compaction-retention: 24h
 
-# Keeps the cluster at this feature level, so that `helm rollback` still works after an upgrade: 6 for 0.4.0. 0 sets
+# Keeps the cluster at this feature level, so that `helm rollback` still works after an upgrade: 7 for 0.6.0. 0 sets
 # no limit. See docs/operating/upgrades.md.
 maxFeatureLevel: 0
 

@@ -2,33 +2,16 @@
 
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::authpb::PublicKey;
-use pontoon_proto::pb::etcdserverpb::ResponseHeader;
 use pontoon_proto::pb::pontoon::client::user_keys_server::UserKeys as Service;
 use pontoon_proto::pb::pontoon::client::{
     AddKeyRequest, AddKeyResponse, ListKeysRequest, ListKeysResponse, RevokeKeyRequest, RevokeKeyResponse,
 };
 use pontoon_proto::pb::pontoon::command::UserKey;
 use pontoon_proto::pb::pontoon::command::auth_change::Change;
-use pontoon_store::state::USER_KEYS_LEVEL;
 use tonic::{Request, Response, Status};
 
 use crate::api::{Api, credentials, status};
 use crate::server::auth::key_login;
-use crate::server::credentials::Credentials;
-
-impl Api {
-    async fn change_keys(
-        &self,
-        creds: &Credentials,
-        change: Change,
-    ) -> Result<Option<ResponseHeader>, Status> {
-        self.server
-            .wait_feature_level(USER_KEYS_LEVEL)
-            .await
-            .map_err(status)?;
-        self.write_auth(creds, change).await
-    }
-}
 
 #[tonic::async_trait]
 impl Service for Api {
@@ -37,7 +20,7 @@ impl Service for Api {
         let AddKeyRequest { user, key } = request.into_inner();
         let key = key_login::check_key(key.unwrap_or_default()).map_err(status)?;
         let change = Change::UserAddKey(UserKey { user, key: Some(key) });
-        let header = self.change_keys(&creds, change).await?;
+        let header = self.write_auth(&creds, change).await?;
         Ok(Response::new(AddKeyResponse { header }))
     }
 
@@ -52,7 +35,7 @@ impl Service for Api {
             ..PublicKey::default()
         };
         let change = Change::UserRevokeKey(UserKey { user, key: Some(key) });
-        let header = self.change_keys(&creds, change).await?;
+        let header = self.write_auth(&creds, change).await?;
         Ok(Response::new(RevokeKeyResponse { header }))
     }
 

@@ -439,8 +439,8 @@ pub const SETTINGS: &[Setting] = &[
         "max-feature-level",
         Custom,
         "",
-        "Keep the cluster at this feature level after an upgrade, so that it can still be downgraded; 6 is the \
-         level of 0.4.0. Empty: the highest level that all members support",
+        "Keep the cluster at this feature level after an upgrade, so that it can still be downgraded; 7 is the \
+         level of 0.6.0. Empty: the highest level that all members support",
     ),
     served(
         "on-divergence",

@@ -214,7 +214,6 @@ export class ChangesView {
     return [
       isEmpty && (next ? `No matches back to revision ${next}.` : "No changes match."),
       isEmpty && this.filters.author && this.gateway.user && "Only root can search for other users' changes.",
-      isEmpty && this.filters.label && "Labels are recorded only from feature level 7.",
       this.list.omitsCanary && `Canary writes are omitted. To see them, filter by ${CANARY_PREFIX}.`,
       !next && compacted > 1 && `History before revision ${compacted} is compacted, so it is incomplete.`,
       `As of ${formatMoment(this.list.searchedAt)}.`,

@@ -3,8 +3,8 @@
 
 import { compareKeys, readKeys, valueBytes } from "./key-reads.js";
 import { objectConflict } from "./kubernetes.js";
-import { changedSince, mayBeUndo, recordsLabels, resolveKey, selectedKeys } from "./selection.js";
-import { describeWriter, hasOnlyAuthors, isEveryone } from "./writers.js";
+import { changedSince, requireLabels, resolveKey, selectedKeys } from "./selection.js";
+import { describeWriter, isEveryone } from "./writers.js";
 
 /** A plan is held in memory. Larger ones are left to the command line. */
 const MAX_CHANGES = 250_000;
@@ -51,7 +51,7 @@ async function settle(gateway, selection, item) {
 export async function planRevert(gateway, selection, onProgress) {
   const now = await currentRevision(gateway, selection);
   const plan = { keepAfter: now, ...selection, now, differences: null };
-  plan.recordsLabels = await recordsLabels(gateway, selection);
+  await requireLabels(gateway, selection);
   const keys = await candidates(gateway, plan, now);
   if (!keys) return plan;
   const differences = [];
@@ -61,9 +61,7 @@ export async function planRevert(gateway, selection, onProgress) {
     if (bytes > MAX_BYTES) return plan;
     onProgress((compared += 1), keys.length);
     const settled = await settle(gateway, plan, item);
-    if (!differs(settled) || hasNewLease(settled)) continue;
-    const lacksLabels = !plan.recordsLabels && hasOnlyAuthors(plan.writers) && !settled.isOverwritten;
-    differences.push({ ...settled, isDoubtful: lacksLabels && (await mayBeUndo(gateway, plan, settled)) });
+    if (differs(settled) && !hasNewLease(settled)) differences.push(settled);
   }
   return { ...plan, differences };
 }
@@ -85,9 +83,8 @@ export async function countOverwritten(gateway, selection) {
 /** etcd's locks and elections name each key after its lease. */
 const isLock = (key, state) => state?.lease && key.endsWith(`/${BigInt(state.lease).toString(16)}`);
 
-function reasonToSkip({ key, older, newer, isOverwritten, isDoubtful, later }, plan, withLeases) {
+function reasonToSkip({ key, older, newer, isOverwritten, later }, plan, withLeases) {
   if (isOverwritten) return `changed since by ${describeWriter(later)}`;
-  if (isDoubtful) return "may have been restored by an earlier undo";
   const conflict = objectConflict(key, older?.value, newer?.value);
   if (conflict) return conflict;
   if (isLock(key, newer)) return "is a lock";

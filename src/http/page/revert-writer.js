@@ -58,7 +58,7 @@ export class RevertWriter {
   expiries = new Map();
   /** The new lease for each one that has ended. With the old ID, its owner would not notice a lost lock. */
   replacements = new Map();
-  /** The label of the writes, if the cluster records labels. */
+  /** The label of the writes. */
   label = null;
 
   constructor(gateway, plannedAt) {

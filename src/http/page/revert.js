@@ -10,7 +10,6 @@ import { decide } from "./revert-plan.js";
 import { describeDiscarded, describeSteps, renderSteps } from "./revert-steps.js";
 import { REGRANT_SECONDS, RevertWriter, hasTooManyOperations } from "./revert-writer.js";
 import { newUndoId } from "./undo-rule.js";
-import { isEveryone } from "./writers.js";
 
 const ATOMIC = "This is one transaction. If any of its keys changes first, nothing is written.";
 const BATCHES =
@@ -20,9 +19,6 @@ const UNLESS_RENEWED = "unless a client writes them again or renews their lease"
 const LEASES =
   `A lease that has ended is replaced with a new one. Its keys expire after ${REGRANT_SECONDS / 60} minutes, ` +
   `${UNLESS_RENEWED}. A lease that is alive keeps its TTL. Do not include keys that act as locks.`;
-const NO_LABELS =
-  "The cluster does not record labels below feature level 7. An earlier undo therefore looks like any other " +
-  "write by its author.";
 const RENAMED =
   "The plan deletes a key that has the value of one that is skipped for its lease. If that key was renamed, it " +
   "will have neither name.";
@@ -86,12 +82,10 @@ export class Revert {
     const steps = decide(plan, this.withLeases);
     if (steps.length === 0) return { title, text: "Nothing to revert: the keys already have these values." };
     const writes = steps.filter(isWrite).length;
-    const isInexact = !plan.recordsLabels && !isEveryone(plan.writers);
     const notes = [
       this.warning,
       describeDiscarded(steps.filter(isWrite)),
       deletesSkippedValue(steps) && RENAMED,
-      isInexact && NO_LABELS,
     ];
     const details = [
       ...notes.filter(Boolean).map((note) => el("p", { class: "warn" }, note)),
@@ -134,8 +128,8 @@ export class Revert {
     const { writer, title, plan } = this;
     const after = writes.reduce((low, { olderUntil }) => (olderUntil < low ? olderUntil : low), plan.now);
     // A label must not claim a later start than the undo has.
-    if (plan.recordsLabels && !(this.id?.after <= after)) this.id = newUndoId(after, plan.now);
-    writer.label = this.id?.label;
+    if (!(this.id?.after <= after)) this.id = newUndoId(after, plan.now);
+    writer.label = this.id.label;
     if (!this.needsBatches) {
       const changed = await writer.commit(writes);
       return changed && "Nothing was written, because a key in the plan has changed.";

@@ -112,22 +112,10 @@ export async function resolveKey(gateway, { writers, target, keepAfter }, key, n
   ]);
 }
 
-/** Whether the first change to take back is a put of a value that another writer had replaced. Without a label,
- * that cannot be distinguished from an undo. */
-export async function mayBeUndo(gateway, { target }, { key, olderRevision, olderUntil }) {
-  if (olderRevision <= target) return false;
-  const range = { key: btoa(key) };
-  const changes = [];
-  for await (const page of readPages(gateway, range, target, olderUntil + 1n, { keys_only: false }))
-    changes.push(...page.changes);
-  const { kvs = [] } = await gateway.call("/v3/kv/range", { ...range, revision: String(target) });
-  const [selected, , ...earlier] = changes;
-  const pairs = earlier.filter(({ deleted }) => !deleted).map(({ kv }) => kv);
-  return !selected.deleted && [...pairs, ...kvs].some(({ value }) => value === selected.kv.value);
-}
-
-export async function recordsLabels(gateway, { range }) {
-  return (await readChanges(gateway, { key: range.key }, 0n, { before_revision: "1" })).recordsLabels;
+/** Without labels, an undo cannot be distinguished from other writes. */
+export async function requireLabels(gateway, { range }) {
+  const { recordsLabels } = await readChanges(gateway, { key: range.key }, 0n, { before_revision: "1" });
+  if (!recordsLabels) throw errorOf("NoLabels", "the cluster is below feature level 7: finish its upgrade");
 }
 
 /** Maps those of the sorted `keys` that changed after a revision, and before `end` if that is set, to their

@@ -23,7 +23,7 @@ export const writersOf = ({ author, label }) => ({
 
 export const isEveryone = ({ authors, labels, revisions }) => !authors.length && !labels.length && !revisions;
 
-export const hasOnlyAuthors = ({ authors, labels, revisions }) =>
+const hasOnlyAuthors = ({ authors, labels, revisions }) =>
   authors.length > 0 && !labels.length && !revisions;
 
 export const matches = ({ authors, labels, revisions }, { stamp, revision }) =>

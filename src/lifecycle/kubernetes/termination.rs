@@ -29,8 +29,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const SHUTDOWN_TIME: Duration = Duration::from_secs(5);
 /// Kubernetes's default.
 const DEFAULT_GRACE_PERIOD: Duration = Duration::from_secs(30);
-/// The chart of 0.2.0 does not pass its grace period, but allows at least this much for a scale-down by
-/// default.
+/// A scale-down waits for other pods, so it needs more time by default.
 const DEFAULT_SCALE_DOWN_GRACE_PERIOD: Duration = Duration::from_secs(105);
 /// An API server that is starting may refuse requests briefly. A longer refusal means that an uninstall has
 /// deleted the role or the service account.

@@ -20,9 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use pontoon_store::state::{
-    EFFECT_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, StoredRecord, TOKEN_LEVEL, USER_REVISION_LEVEL,
-};
+use pontoon_store::state::{StoredRecord, TOKEN_LEVEL};
 use pontoon_store::storage::fs::{File, Fs, in_file, is_damage, write_paced};
 use pontoon_store::storage::{DamagedBlock, ValuePointer};
 
@@ -33,16 +31,8 @@ use crate::raft::entry::{decode_log_id, decode_stored_membership, encode_log_id,
 const MAGIC: &[u8; 8] = b"PONTOON\x02";
 /// The newest format. It may have tokens, and the log after it must be applied with them.
 const FORMAT: u32 = 7;
-/// Its stamps may have labels, and the log after it must be applied with them.
-const FORMAT_WITH_LABELS: u32 = 6;
-/// Has the content of format 4, but the log after it must be applied with effect limits.
-const FORMAT_WITH_EFFECT_LIMITS: u32 = 5;
-/// Differs from format 3 only in that it has the auth revisions of users.
-const FORMAT_WITH_USER_REVISIONS: u32 = 4;
-/// Differs from format 2 only in that its versions may have stamps.
-const FORMAT_WITH_STAMPS: u32 = 3;
-/// The format that is written until all members can read stamps.
-const FORMAT_WITHOUT_STAMPS: u32 = 2;
+/// The format of the previous release. Each format can hold the content of all earlier ones.
+const PREVIOUS_FORMAT: u32 = 6;
 /// The oldest format that can be read. It has no linked records.
 const OLDEST_FORMAT: u32 = 1;
 const PREAMBLE_LEN: u64 = 12;
@@ -64,24 +54,15 @@ pub struct Format(u32);
 impl Format {
     /// A copy may have linked records, which the oldest format lacks.
     fn for_copy_of(number: u32) -> Format {
-        Format(number.max(FORMAT_WITHOUT_STAMPS))
+        Format(number.max(PREVIOUS_FORMAT))
     }
 
-    /// The oldest format that can hold the state of a feature level.
+    /// The previous release can read the result until the feature level rules out a downgrade.
     pub fn for_level(feature_level: u32) -> Format {
-        Format(if feature_level < HISTORY_LEVEL {
-            FORMAT_WITHOUT_STAMPS
-        } else if feature_level < USER_REVISION_LEVEL {
-            FORMAT_WITH_STAMPS
-        } else if feature_level < EFFECT_LEVEL {
-            FORMAT_WITH_USER_REVISIONS
-        } else if feature_level < LABEL_LEVEL {
-            FORMAT_WITH_EFFECT_LIMITS
-        } else if feature_level < TOKEN_LEVEL {
-            FORMAT_WITH_LABELS
-        } else {
-            FORMAT
-        })
+        match feature_level {
+            ..TOKEN_LEVEL => Format(PREVIOUS_FORMAT),
+            TOKEN_LEVEL.. => Format(FORMAT),
+        }
     }
 }
 

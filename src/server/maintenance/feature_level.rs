@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::peer::IdentifyRequest;
-use pontoon_store::state::FIRST_LEVEL;
+use pontoon_store::state::PREVIOUS_LEVEL;
 use pontoon_store::state::feature_level::raise_command;
 
 use crate::raft::Node;
@@ -18,8 +17,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a new member waits for its level before it serves clients. The wait times out only if some member
 /// is down or runs an older version.
 const FIRST_START_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a request waits for a feature level: long enough for a new cluster to reach it.
-const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a member may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,7 +37,7 @@ async fn raise_every(interval: Duration, server: &Server, peer_info: &PeerInfo) 
     let is_reached = || server.reader().feature_level() >= peer_info.feature_level;
     while !is_reached() {
         if server.replica().is_leader()
-            && let Some(level) = lowest_level(server, peer_info).await
+            && let level = lowest_level(server, peer_info).await
             && level > server.reader().feature_level()
         {
             match server.propose(raise_command(level)).await {
@@ -57,30 +54,16 @@ async fn raise_every(interval: Duration, server: &Server, peer_info: &PeerInfo) 
     }
 }
 
-impl Server {
-    /// Waits for the cluster to reach `level`. Fails if some member may not support the commands of that
-    /// level.
-    pub async fn wait_feature_level(&self, level: u32) -> Result<(), Error> {
-        let reached = async {
-            while self.reader().feature_level() < level {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        let reached = tokio::time::timeout(LEVEL_TIMEOUT, reached).await;
-        reached.map_err(|_| Error::UpgradeUnfinished)
-    }
-}
-
-/// Returns the lowest level of all members, or `None` unless all of them respond.
-async fn lowest_level(server: &Server, peer_info: &PeerInfo) -> Option<u32> {
+/// Returns the lowest level of all members. One that does not respond has at least that of the previous release.
+async fn lowest_level(server: &Server, peer_info: &PeerInfo) -> u32 {
     let membership = server.replica().membership_status();
     let others = membership
         .nodes
         .iter()
         .filter(|(id, _)| **id != server.member_id());
     let levels = erased::join_all(others.map(|(id, node)| level_of(server, peer_info, *id, node))).await;
-    let levels: Option<Vec<u32>> = levels.into_iter().collect();
-    levels?.into_iter().chain([peer_info.feature_level]).min()
+    let levels = levels.into_iter().map(|level| level.unwrap_or(PREVIOUS_LEVEL));
+    levels.fold(peer_info.feature_level, u32::min)
 }
 
 async fn level_of(server: &Server, peer_info: &PeerInfo, id: u64, node: &Node) -> Option<u32> {
@@ -99,5 +82,5 @@ async fn level_of(server: &Server, peer_info: &PeerInfo, id: u64, node: &Node) -
         .await
         .ok()?;
     // Another member may have taken over its address.
-    (reply.member_id == id).then(|| reply.feature_level.max(FIRST_LEVEL))
+    (reply.member_id == id).then_some(reply.feature_level)
 }

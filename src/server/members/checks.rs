@@ -4,7 +4,6 @@
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::command::MemberRecord;
 use pontoon_proto::pb::pontoon::peer;
-use pontoon_store::state::feature_level::READ_REPLICA_LEVEL;
 
 use super::Rules;
 use crate::raft::membership::MembershipStatus;
@@ -82,14 +81,7 @@ impl MemberTable {
         Ok(())
     }
 
-    pub(super) fn check_add_read_replica(
-        &self,
-        peer_urls: &[String],
-        feature_level: u32,
-    ) -> Result<(), String> {
-        if feature_level < READ_REPLICA_LEVEL {
-            return Err(Error::UpgradeUnfinished.to_string());
-        }
+    pub(super) fn check_add_read_replica(&self, peer_urls: &[String]) -> Result<(), String> {
         self.check_unused(peer_urls).map_err(|error| error.to_string())?;
         let count = self
             .members
@@ -326,14 +318,10 @@ mod tests {
     #[test]
     fn read_replicas_have_their_own_limit_and_keep_their_role() {
         let one = member_table(&["voter", "learner", "replica down"]);
-        assert_eq!(one.check_add_read_replica(&urls(9), READ_REPLICA_LEVEL), Ok(()));
-        assert!(
-            one.check_add_read_replica(&urls(9), READ_REPLICA_LEVEL - 1)
-                .is_err()
-        );
-        assert!(one.check_add_read_replica(&urls(2), READ_REPLICA_LEVEL).is_err());
+        assert_eq!(one.check_add_read_replica(&urls(9)), Ok(()));
+        assert!(one.check_add_read_replica(&urls(2)).is_err());
         let two = member_table(&["voter", "replica", "replica"]);
-        let refused = two.check_add_read_replica(&urls(9), READ_REPLICA_LEVEL);
+        let refused = two.check_add_read_replica(&urls(9));
         assert!(refused.is_err_and(|why| why.contains("--max-read-replicas")));
         assert_eq!(two.check_add(&urls(9), true), Ok(()));
 

@@ -88,8 +88,10 @@ async fn every_interface_labels_its_writes() {
 }
 
 /// The other client has the operator's address, and writes between the batches.
-async fn assert_undo_of_a_revert_keeps_other_writes(flags: &[&str], selector: &str) {
-    let cluster = Cluster::start_with(1, flags).await;
+#[test]
+#[ignore = "gate"]
+async fn undo_of_a_revert_keeps_writes_from_the_same_address() {
+    let cluster = Cluster::start(1).await;
     let cli = Cli::of(&cluster);
     let mut client = cluster.client(0);
     put_all(
@@ -107,16 +109,9 @@ async fn assert_undo_of_a_revert_keeps_other_writes(flags: &[&str], selector: &s
         theirs += 1;
     }
     let stderr = String::from_utf8(reverting.await.unwrap().stderr).unwrap();
-    assert_has(suggested(&stderr), selector);
+    assert_has(suggested(&stderr), "--label=undo-21-");
     cli.ok(&format!("{} --in-batches --yes", suggested(&stderr)));
     assert_eq!(read(&mut client, 0).await.len(), theirs);
-}
-
-#[test]
-#[ignore = "gate"]
-async fn undo_of_a_revert_keeps_writes_from_the_same_address() {
-    assert_undo_of_a_revert_keeps_other_writes(&[], "--label=undo-21-").await;
-    assert_undo_of_a_revert_keeps_other_writes(&["--max-feature-level=6"], "--revisions=").await;
 }
 
 #[test]
@@ -137,32 +132,6 @@ async fn undos_stack_although_the_operator_is_the_author() {
     let undone = cli.ok("revert k/ --prefix --rev 3 --author 127.0.0.1 --yes");
     assert_has(&undone.err, "--author does not select undos");
     assert_eq!(cli.ok("get k/ --prefix --print-value-only").out, "good\ngood\n");
-}
-
-#[test]
-#[ignore = "gate"]
-async fn held_cluster_accepts_labels_and_refuses_doubtful_undos() {
-    let cluster = Cluster::start_with(1, &["--max-feature-level=6"]).await;
-    let cli = Cli::of(&cluster);
-    for line in [
-        "put k good",
-        "del k",
-        "put k bad --write-label v2",
-        "revert k --rev 3 --yes",
-    ] {
-        cli.ok(line);
-    }
-    assert_has(
-        &cli.fails("revert k --rev 2 --label v2"),
-        "does not record labels",
-    );
-    let refused = cli.fails("revert k --rev 1 --keep-after 3 --revisions 3 --yes");
-    assert_has(&refused, "An earlier undo therefore looks like any other write");
-    let doctor = String::from_utf8(cli.command("doctor").output().unwrap().stdout).unwrap();
-    assert_has(
-        &doctor,
-        "feature level 6, held by --max-feature-level of n1; waiting features: labels",
-    );
 }
 
 #[test]
@@ -313,26 +282,6 @@ async fn name_of_both_a_user_and_a_client_is_refused() {
     );
     cli.ok(&undo("127.0.0.1@"));
     assert_eq!(root.list("k/").await, "k/root\tv\n");
-}
-
-#[test]
-#[ignore = "gate"]
-async fn held_cluster_does_not_reverse_an_earlier_undo_by_the_selected_author() {
-    let cluster = Cluster::start_with(1, &["--max-feature-level=6", "--bcrypt-cost=4"]).await;
-    let cli = Cli::of(&cluster);
-    enable_auth(&cli.endpoint, "word").await;
-    let root = Author::log_in(&cli.endpoint, "root").await;
-    for (key, value) in [("k/a", "good"), ("k/b", "good"), ("k/a", "bad")] {
-        root.write(key, Some(value)).await;
-    }
-    root.add_user("script").await.write("k/b", None).await;
-    let undo = |author| format!("revert k/ --prefix --rev 3 --author {author} --yes --user root:word");
-    cli.ok(&undo("script"));
-    assert_has(
-        &cli.skips(&undo("root")).out,
-        "k/b  may have been restored by an earlier undo",
-    );
-    assert_eq!(root.list("k/").await, "k/a\tgood\nk/b\tgood\n");
 }
 
 #[test]

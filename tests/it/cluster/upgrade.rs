@@ -23,11 +23,13 @@
 //! `PONTOON_PREVIOUS` is the path of the previous release's binary, which is 0.6.0.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use pontoon::pb::etcdserverpb::auth_client::AuthClient;
 use pontoon::pb::etcdserverpb::{AuthRoleGetRequest, AuthUserGetRequest, RangeRequest};
 use pontoon::pb::pontoon::client::ListKeysRequest;
+use pontoon_store::state::{FEATURE_LEVEL, PREVIOUS_LEVEL};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -38,6 +40,7 @@ use crate::faults::failover::move_leader;
 use crate::storage::backup::{all, fill, succeeds};
 use crate::storage::fixtures::unpack;
 use crate::storage::memory::{LONG_KEYS, kv};
+use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::history::Tally;
 use crate::support::leases::Leases;
@@ -46,12 +49,8 @@ use crate::support::rpc::{Client, Request, Response, channel, everything};
 use crate::support::workload::Workload;
 use crate::support::{from_env, http, stressed};
 
-/// The revision of the format 1 fixtures.
-const REVISION: i64 = 214;
 /// The time of the last change in the format 2 fixture.
 const FIXTURE_TIME: i64 = 1_798_264_019_351;
-/// The feature level of the previous release.
-const PREVIOUS_LEVEL: u32 = 7;
 
 async fn range(client: &mut Client, key: &str, range_end: &str, revision: i64) -> Vec<(String, String)> {
     let request = RangeRequest {
@@ -103,15 +102,6 @@ async fn feature_level(cluster: &Cluster) -> Option<u32> {
     lines.find_map(|line| line.strip_prefix("pontoon_feature_level ")?.parse().ok())
 }
 
-/// Returns the feature level of a new cluster.
-async fn current_feature_level() -> u32 {
-    let cluster = Cluster::start(1).await;
-    wait_for(PATIENCE, "a raised feature level", || async {
-        feature_level(&cluster).await.filter(|level| *level > 1)
-    })
-    .await
-}
-
 async fn await_feature_level(cluster: &Cluster, level: u32) {
     wait_for(PATIENCE, "the current feature level", || async {
         (feature_level(cluster).await == Some(level)).then_some(())
@@ -119,101 +109,151 @@ async fn await_feature_level(cluster: &Cluster, level: u32) {
     .await;
 }
 
-/// A stopped cluster can skip releases. Both with the stored applied state, and without it.
-#[test]
-async fn format_1_data_directory_opens_intact_and_reaches_the_current_feature_level() {
-    let level = current_feature_level().await;
-    for fixture in ["data-dir-1-clean.tar.gz", "data-dir-1-killed.tar.gz"] {
-        for is_state_deleted in [false, true] {
-            println!("{fixture}, state deleted: {is_state_deleted}");
-            let mut cluster = Cluster::prepare(1, &[]).await;
-            let data_dir = cluster.members[0].data_dir();
-            unpack(fixture, &data_dir);
-            if is_state_deleted {
-                std::fs::remove_dir_all(data_dir.join("state")).unwrap();
-            }
-            cluster.restart(0).await;
-            assert_fixture_contents(&cluster).await;
-            await_feature_level(&cluster, level).await;
-            let revision = cluster.client(0).put("new", "value").await.unwrap();
-            assert!(revision > REVISION, "{revision}");
-            cluster.kill(0);
-            cluster.restart(0).await;
-            assert_fixture_contents(&cluster).await;
-            let changes = all_changes(channel(&cluster.members[0].client_url), 0).await;
-            let mut old = changes
-                .iter()
-                .filter(|change| change.kv.as_ref().unwrap().mod_revision <= REVISION);
-            assert!(old.clone().count() > 100 && old.all(|change| change.stamp.is_none()));
-            assert!(changes[0].stamp.is_some(), "the new write has no stamp");
+/// Runs `check` on a stopped member with the fixture's directory: first with its applied state, and then without it.
+async fn with_and_without_state(fixture: &str, flags: &[&str], check: impl AsyncFn(Cluster)) {
+    for is_state_deleted in [false, true] {
+        println!("{fixture}, state deleted: {is_state_deleted}");
+        let cluster = Cluster::prepare(1, flags).await;
+        let member = &cluster.members[0];
+        unpack(fixture, &member.data_dir());
+        if is_state_deleted {
+            // Releases before 0.3.0 kept the state at the top level.
+            let paths = [member.data_dir().join("state"), member.own_path("state")];
+            std::fs::remove_dir_all(paths.iter().find(|path| path.exists()).unwrap()).unwrap();
         }
+        check(cluster).await;
     }
 }
 
-/// Both with the stored applied state, and without it.
-#[test]
-async fn data_directory_of_0_2_0_opens_intact() {
-    let level = current_feature_level().await;
-    for is_state_deleted in [false, true] {
-        let mut cluster = Cluster::prepare(1, &[]).await;
-        let data_dir = cluster.members[0].data_dir();
-        unpack("data-dir-0.2.0.tar.gz", &data_dir);
-        if is_state_deleted {
-            std::fs::remove_dir_all(data_dir.join("state")).unwrap();
-        }
+/// What a release has recorded about the changes in its fixture.
+#[derive(Clone, Copy, PartialEq)]
+enum Recorded {
+    Nothing,
+    Authors,
+    Labels,
+}
+
+/// A stopped cluster can skip releases.
+async fn assert_opens_intact(fixture: &str, recorded: Recorded) {
+    with_and_without_state(fixture, &[], async |mut cluster| {
         cluster.restart(0).await;
         assert_fixture_contents(&cluster).await;
-        await_feature_level(&cluster, level).await;
-        cluster.client(0).put("new", "value").await.unwrap();
+        await_feature_level(&cluster, FEATURE_LEVEL).await;
+        let revision = cluster.client(0).put("new", "value").await.unwrap();
         cluster.kill(0);
         cluster.restart(0).await;
         assert_fixture_contents(&cluster).await;
         assert_eq!(cluster.client(0).get("new").await.unwrap().unwrap(), "value");
+
         let changes = all_changes(channel(&cluster.members[0].client_url), 0).await;
-        assert!(changes.len() > 100 && changes.iter().all(|change| change.stamp.is_some()));
-    }
+        let (new, old) = changes.split_first().unwrap();
+        assert!(new.stamp.is_some() && new.kv.as_ref().unwrap().mod_revision == revision);
+        assert!(old.len() > 100 && old[0].kv.as_ref().unwrap().mod_revision < revision);
+        let stamps = Vec::from_iter(old.iter().filter_map(|change| change.stamp.as_ref()));
+        assert_eq!(
+            stamps.len(),
+            if recorded == Recorded::Nothing {
+                0
+            } else {
+                old.len()
+            }
+        );
+        let labeled = stamps.iter().filter(|stamp| stamp.label == "second").count();
+        assert_eq!(labeled, if recorded == Recorded::Labels { 50 } else { 0 });
+    })
+    .await;
 }
 
-/// Both with the stored applied state, and without it.
+#[test]
+async fn data_directory_of_0_1_0_opens_intact() {
+    assert_opens_intact("data-dir-1-clean.tar.gz", Recorded::Nothing).await;
+    assert_opens_intact("data-dir-1-killed.tar.gz", Recorded::Nothing).await;
+}
+
+#[test]
+async fn data_directory_of_0_2_0_opens_intact() {
+    assert_opens_intact("data-dir-0.2.0.tar.gz", Recorded::Authors).await;
+}
+
 #[test]
 async fn data_directory_of_0_4_0_opens_intact() {
-    for is_state_deleted in [false, true] {
-        let mut cluster = Cluster::prepare(1, &[]).await;
-        unpack("data-dir-0.4.0.tar.gz", &cluster.members[0].data_dir());
-        if is_state_deleted {
-            std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
-        }
-        cluster.restart(0).await;
-        assert_fixture_contents(&cluster).await;
-        cluster.client(0).put("new", "value").await.unwrap();
-    }
+    assert_opens_intact("data-dir-0.4.0.tar.gz", Recorded::Authors).await;
 }
 
-/// Both with the stored applied state, and without it.
 #[test]
 async fn data_directory_of_0_5_0_opens_intact() {
-    assert_opens_with_labels("data-dir-0.5.0.tar.gz").await;
+    assert_opens_intact("data-dir-0.5.0.tar.gz", Recorded::Labels).await;
 }
 
-/// Both with the stored applied state, and without it.
 #[test]
 async fn data_directory_of_0_6_0_opens_intact() {
-    assert_opens_with_labels("data-dir-0.6.0.tar.gz").await;
+    assert_opens_intact("data-dir-0.6.0.tar.gz", Recorded::Labels).await;
 }
 
-async fn assert_opens_with_labels(fixture: &str) {
-    for is_state_deleted in [false, true] {
-        let mut cluster = Cluster::prepare(1, &[]).await;
-        unpack(fixture, &cluster.members[0].data_dir());
-        if is_state_deleted {
-            std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
-        }
+/// A mount point cannot move into `member/`.
+#[test]
+#[ignore = "needs root"]
+async fn data_directory_of_0_1_0_keeps_its_mount_points() {
+    let mut cluster = Cluster::prepare(1, &[]).await;
+    let data_dir = cluster.members[0].data_dir();
+    let mounts = ["wal", "state"].map(|name| Tmpfs::mount(data_dir.join(name)));
+    unpack("data-dir-1-killed.tar.gz", &data_dir);
+    for _ in 0..2 {
         cluster.restart(0).await;
         assert_fixture_contents(&cluster).await;
-        let labels = labels(&cluster).await;
-        assert_eq!(labels.iter().filter(|label| *label == "second").count(), 50);
-        cluster.client(0).put("new", "value").await.unwrap();
+        cluster.kill(0);
+        for (name, mount) in ["wal", "state"].iter().zip(&mounts) {
+            assert_eq!(cluster.members[0].own_path(name).canonicalize().unwrap(), mount.0);
+        }
     }
+}
+
+struct Tmpfs(PathBuf);
+
+impl Tmpfs {
+    fn mount(path: PathBuf) -> Tmpfs {
+        std::fs::create_dir_all(&path).unwrap();
+        let mount = Command::new("mount")
+            .args(["-t", "tmpfs", "tmpfs"])
+            .arg(&path)
+            .status();
+        assert!(mount.unwrap().success(), "mounting needs root");
+        Tmpfs(path.canonicalize().unwrap())
+    }
+}
+
+impl Drop for Tmpfs {
+    fn drop(&mut self) {
+        // A failure only leaves the test's directory behind.
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// The manual of 0.6.0 recommended this setting.
+#[test]
+#[ignore = "gate"]
+async fn held_level_6_selects_the_previous_level_with_a_warning() {
+    let cluster = Cluster::start_with(1, &["--max-feature-level=6"]).await;
+    await_feature_level(&cluster, PREVIOUS_LEVEL).await;
+    assert!(cluster.members[0].log().contains("is too low: using 7"));
+    let doctor = pontoon(&["doctor", "--endpoints", &cluster.members[0].client_url]);
+    let doctor = String::from_utf8(doctor.stdout).unwrap();
+    let expected = "feature level 7, held by --max-feature-level of n1; waiting features: the cluster key";
+    assert!(doctor.contains(expected), "{doctor}");
+}
+
+#[test]
+#[ignore = "gate"]
+async fn cluster_reaches_the_previous_level_while_a_member_is_down() {
+    let mut cluster = Cluster::prepare(3, &[]).await;
+    (0..2).for_each(|member| cluster.spawn(member));
+    wait_for(PATIENCE, "a write", || async {
+        cluster.client(0).put("k", "v").await.ok()
+    })
+    .await;
+    await_feature_level(&cluster, PREVIOUS_LEVEL).await;
+    cluster.restart(2).await;
+    await_feature_level(&cluster, FEATURE_LEVEL).await;
 }
 
 #[test]
@@ -229,16 +269,9 @@ async fn data_directory_without_a_stored_digest_is_rebuilt_once() {
     assert_eq!(log.matches("rebuilding the applied state").count(), 1, "{log}");
 }
 
-/// Both with the stored applied state, and without it.
 #[test]
 async fn format_2_data_directory_opens_with_its_history() {
-    for is_state_deleted in [false, true] {
-        let mut cluster = Cluster::prepare(1, &[]).await;
-        let data_dir = cluster.members[0].data_dir();
-        unpack("data-dir-2-killed.tar.gz", &data_dir);
-        if is_state_deleted {
-            std::fs::remove_dir_all(data_dir.join("state")).unwrap();
-        }
+    with_and_without_state("data-dir-2-killed.tar.gz", &[], async |mut cluster| {
         cluster.restart(0).await;
         let changes = all_changes(channel(&cluster.members[0].client_url), 0).await;
         let puts = (0..60).map(|number| format!("{} put key/{} @127.0.0.1 Request", number + 2, number % 20));
@@ -251,19 +284,13 @@ async fn format_2_data_directory_opens_with_its_history() {
             puts.chain(last.map(String::from)).collect::<Vec<_>>()
         );
         assert_eq!(changes[0].stamp.as_ref().unwrap().time_ms, FIXTURE_TIME);
-    }
+    })
+    .await;
 }
 
-/// Both with the stored applied state, and without it.
 #[test]
 async fn user_public_keys_survive_an_upgrade() {
-    for is_state_deleted in [false, true] {
-        let mut cluster = Cluster::prepare(1, &[]).await;
-        let data_dir = cluster.members[0].data_dir();
-        unpack("data-dir-1-keys.tar.gz", &data_dir);
-        if is_state_deleted {
-            std::fs::remove_dir_all(data_dir.join("state")).unwrap();
-        }
+    with_and_without_state("data-dir-1-keys.tar.gz", &[], async |mut cluster| {
         cluster.spawn(0);
         let options = pontoon::client::Options {
             login: Some(("root".to_string(), "r".to_string())),
@@ -283,24 +310,14 @@ async fn user_public_keys_survive_an_upgrade() {
             .iter()
             .map(|key| (key.blob.len(), &key.comment[..]))
             .collect();
-        assert_eq!(
-            found,
-            [(51, "alice@example")],
-            "state deleted: {is_state_deleted}"
-        );
-    }
+        assert_eq!(found, [(51, "alice@example")]);
+    })
+    .await;
 }
 
-/// Both with the stored applied state, and without it.
 #[test]
 async fn format_3_data_directory_opens_with_its_users() {
-    for is_state_deleted in [false, true] {
-        let mut cluster = Cluster::prepare(1, &[]).await;
-        let data_dir = cluster.members[0].data_dir();
-        unpack("data-dir-3-killed.tar.gz", &data_dir);
-        if is_state_deleted {
-            std::fs::remove_dir_all(data_dir.join("member/pontoon/state")).unwrap();
-        }
+    with_and_without_state("data-dir-3-killed.tar.gz", &[], async |mut cluster| {
         cluster.spawn(0);
         let options = pontoon::client::Options {
             login: Some(("alice".to_string(), "second".to_string())),
@@ -314,7 +331,8 @@ async fn format_3_data_directory_opens_with_its_users() {
         .await;
         // Some of the puts in the log were authenticated before an unrelated role was created.
         assert_eq!(range.count, 40);
-    }
+    })
+    .await;
 }
 
 /// The member that replays the log has enough memory for the transaction.
@@ -337,44 +355,39 @@ async fn labels(cluster: &Cluster) -> Vec<String> {
         .collect()
 }
 
-/// Both with the stored applied state, and without it. A limit below the cluster's level has no effect.
+/// A limit below the cluster's level has no effect.
 #[test]
 async fn format_5_data_directory_opens_with_its_labels() {
-    for is_state_deleted in [false, true] {
-        let mut cluster = Cluster::prepare(1, &["--max-feature-level=6"]).await;
-        unpack("data-dir-5-killed.tar.gz", &cluster.members[0].data_dir());
-        if is_state_deleted {
-            std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
-        }
-        cluster.restart(0).await;
-        let expected = (1..=60).rev().map(|number| format!("run-{number}"));
-        assert_eq!(
-            labels(&cluster).await,
-            Vec::from_iter(expected.chain([String::new()]))
-        );
-        assert!(
-            cluster.members[0]
-                .log()
-                .contains("cannot lower the cluster's level")
-        );
-    }
+    with_and_without_state(
+        "data-dir-5-killed.tar.gz",
+        &["--max-feature-level=6"],
+        async |mut cluster| {
+            cluster.restart(0).await;
+            let expected = (1..=60).rev().map(|number| format!("run-{number}"));
+            assert_eq!(
+                labels(&cluster).await,
+                Vec::from_iter(expected.chain([String::new()]))
+            );
+            assert!(
+                cluster.members[0]
+                    .log()
+                    .contains("cannot lower the cluster's level")
+            );
+        },
+    )
+    .await;
 }
 
-/// Both with the stored applied state, and without it.
 #[test]
 async fn format_6_data_directory_opens_with_its_tokens() {
-    for is_state_deleted in [false, true] {
-        let mut cluster = Cluster::prepare(1, &[]).await;
-        unpack("data-dir-6-killed.tar.gz", &cluster.members[0].data_dir());
-        if is_state_deleted {
-            std::fs::remove_dir_all(cluster.members[0].own_path("state")).unwrap();
-        }
+    with_and_without_state("data-dir-6-killed.tar.gz", &[], async |mut cluster| {
         cluster.spawn(0);
         for token in ["QojfBsAxkhKSPhSi.7", "JvLrgxRtdVVzYBRx.33"] {
             assert!(is_valid(&cluster, 0, token).await, "{token}");
         }
         assert!(!is_valid(&cluster, 0, "abcdefghijklmnop.1").await);
-    }
+    })
+    .await;
 }
 
 /// Returns sled's database files under a directory.
@@ -405,7 +418,7 @@ async fn damage_in_the_applied_state_costs_at_most_one_restart() {
         // The state of an earlier release is not even opened.
         cluster.restart(0).await;
         assert!(cluster.terminate(0).await.success());
-        let file = sled_files(&data_dir.join("state")).pop().unwrap();
+        let file = sled_files(&cluster.members[0].own_path("state")).pop().unwrap();
         let mut bytes = std::fs::read(&file).unwrap();
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         let at = rng.random_range(0..=used);
@@ -448,10 +461,11 @@ async fn previous_release_and_this_one_exchange_their_data() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     let url = cluster.members[0].client_url.clone();
     let mut expected = Vec::new();
-    let steps = [6, PREVIOUS_LEVEL].map(|level| [(&previous[..], level), (BINARY, level)]);
-    for (revision, (binary, level)) in (2..).zip(steps.concat()) {
+    // This release treats a held level of 6 as 7.
+    cluster.set_flags(&["--max-feature-level=6"]);
+    let steps = [(&previous[..], 6), (BINARY, 7), (&previous[..], 7), (BINARY, 7)];
+    for (revision, (binary, level)) in (2..).zip(steps) {
         cluster.members[0].binary = binary.into();
-        cluster.set_flags(&[&format!("--max-feature-level={level}")]);
         cluster.restart(0).await;
         await_feature_level(&cluster, level).await;
         succeeds(&["put", "key", "value", "--write-label=v2", "--endpoints", &url]);
@@ -460,7 +474,7 @@ async fn previous_release_and_this_one_exchange_their_data() {
         cluster.kill(0);
     }
     cluster.restart(0).await;
-    assert_eq!(labels(&cluster).await, ["v2", "v2", "", ""]);
+    assert_eq!(labels(&cluster).await, ["v2", "v2", "v2", ""]);
     let backup = cluster.dir().join("backup.db");
     let backup = backup.to_str().unwrap();
     succeeds(&["snapshot", "save", backup, "--endpoints", &url]);
@@ -468,11 +482,11 @@ async fn previous_release_and_this_one_exchange_their_data() {
     cluster.members[0].binary = previous.clone().into();
     cluster.restart(0).await;
     assert_eq!(summaries(&all_changes(channel(&url), 0).await), expected);
-    assert_eq!(labels(&cluster).await, ["v2", "v2", "", ""]);
+    assert_eq!(labels(&cluster).await, ["v2", "v2", "v2", ""]);
     cluster.kill(0);
 
     cluster.wipe(0);
-    let mut restore = std::process::Command::new(&previous);
+    let mut restore = Command::new(&previous);
     restore.args(["snapshot", "restore", backup, "--name", "n1", "--data-dir"]);
     let restored = restore.arg(cluster.members[0].data_dir()).output().unwrap();
     assert!(restored.status.success(), "{restored:?}");
@@ -508,7 +522,7 @@ async fn backups_and_snapshots_go_both_ways() {
         let mut cluster = Cluster::prepare(2, &[]).await;
         for (member, binary) in cluster.members.iter_mut().zip(binaries) {
             member.binary = binary.into();
-            let mut restore = std::process::Command::new(binary);
+            let mut restore = Command::new(binary);
             restore.args([
                 "snapshot",
                 "restore",
@@ -558,7 +572,6 @@ async fn large_deletes_succeed_between_the_previous_release_and_this_one() {
 async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
     let previous = previous_release();
     let seed = from_env("PONTOON_SEED", 1);
-    let level = current_feature_level().await;
     let mut cluster = Cluster::prepare(3, &["--snapshot-count", "300"]).await;
     for member in 0..3 {
         cluster.members[member].binary = previous.clone().into();
@@ -600,8 +613,7 @@ async fn rolling_upgrade_and_downgrade_lose_nothing_under_load() {
             }
         }
     }
-    assert!(level > PREVIOUS_LEVEL);
-    await_feature_level(&cluster, level).await;
+    await_feature_level(&cluster, FEATURE_LEVEL).await;
     let history = async |member: usize| all_changes(channel(&endpoints[member]), 0).await;
     let recorder = workload.finish().await;
     cluster.await_ready().await;

@@ -14,8 +14,8 @@
 //! |---|---|
 //! | 1 | the first version, which has no feature levels and skips unknown commands |
 //! | 2 | `SetFeatureLevel` |
-//! | 3 | public keys of users ([`USER_KEYS_LEVEL`]) |
-//! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel`; read replicas ([`READ_REPLICA_LEVEL`]) |
+//! | 3 | public keys of users |
+//! | 4 | stamps on versions ([`HISTORY_LEVEL`]); `RequireFeatureLevel`; read replicas |
 //! | 5 | an auth revision for each user ([`USER_REVISION_LEVEL`]); dates for recovery ([`RECOVERY_LEVEL`]) |
 //! | 6 | a limit on the effect of a command ([`EFFECT_LEVEL`]) |
 //! | 7 | labels in stamps ([`LABEL_LEVEL`]) |
@@ -30,15 +30,14 @@ use crate::storage::{self, keys};
 
 /// The level of this build.
 pub const FEATURE_LEVEL: u32 = 8;
+/// The level of the previous release, which every member supports. Lower levels matter only for applying the
+/// entries that precede it in a log.
+pub const PREVIOUS_LEVEL: u32 = 7;
 /// The level of a cluster that has never set one.
 pub const FIRST_LEVEL: u32 = 1;
 
-/// The first level that supports public keys for users.
-pub const USER_KEYS_LEVEL: u32 = 3;
 /// The first level at which versions record their time, author and cause.
 pub const HISTORY_LEVEL: u32 = 4;
-/// The first level at which every member keeps the role of a read replica when it changes the membership.
-pub const READ_REPLICA_LEVEL: u32 = 4;
 /// The first level at which a command stays valid while other users and roles change.
 pub const USER_REVISION_LEVEL: u32 = 5;
 /// The first level that records when users and roles changed, and where the leader's clock went backwards.
@@ -56,12 +55,7 @@ pub const ADDRESS_LEVEL: u32 = 8;
 
 /// The command that raises the cluster's level.
 pub fn raise_command(level: u32) -> Op {
-    let request = SetFeatureLevel { level };
-    if level < HISTORY_LEVEL {
-        Op::SetFeatureLevel(request)
-    } else {
-        Op::RequireFeatureLevel(request)
-    }
+    Op::RequireFeatureLevel(SetFeatureLevel { level })
 }
 
 /// Raises the cluster's level. A level above that of this build stops the member, because a level may change

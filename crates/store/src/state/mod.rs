@@ -76,7 +76,7 @@ pub use self::counts::OpCounts;
 pub use self::damage::range_value_compares;
 pub use self::estimate::Estimate;
 pub use self::feature_level::{
-    EFFECT_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, TOKEN_LEVEL, USER_KEYS_LEVEL,
+    EFFECT_LEVEL, FEATURE_LEVEL, FIRST_LEVEL, HISTORY_LEVEL, LABEL_LEVEL, PREVIOUS_LEVEL, TOKEN_LEVEL,
     USER_REVISION_LEVEL,
 };
 pub use self::follow::ChangeCursor;

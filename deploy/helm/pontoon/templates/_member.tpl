@@ -110,7 +110,6 @@ containers:
     env:
       - name: POD_NAME
         valueFrom: {fieldRef: {fieldPath: metadata.name}}
-      {{- /* These are not flags, so that the image of 0.2.0 still starts. */}}
       - {name: PONTOON_VOLUME_CLAIM_TEMPLATE, value: data}
       - {name: PONTOON_TERMINATION_GRACE_PERIOD, value: "{{ int $values.terminationGracePeriodSeconds }}"}
       {{- with $values.maxFeatureLevel }}

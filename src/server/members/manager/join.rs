@@ -46,8 +46,7 @@ impl MembershipManager {
                 (role, instead_of)
             }
             _ if request.read_replica => {
-                let level = self.replica.reader().feature_level();
-                members.check_add_read_replica(&request.peer_urls, level)?;
+                members.check_add_read_replica(&request.peer_urls)?;
                 (Role::ReadReplica, None)
             }
             _ => {

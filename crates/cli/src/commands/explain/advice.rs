@@ -101,11 +101,6 @@ pub(super) fn advice(error: Error) -> (&'static str, &'static str) {
             "A program adds a new key every time it starts.",
             "Run pontoon user list-keys NAME, and revoke the keys that are no longer used.",
         ),
-        Error::UpgradeUnfinished => (
-            "An upgrade is in progress, or a member has been down since before the upgrade.",
-            "Upgrade or start the remaining members. Run pontoon endpoint status --cluster to see their \
-             versions.",
-        ),
         Error::InvalidAuthManagement => (
             "A permission has an empty range, or the request would remove the root user or its root role \
              while authentication is enabled.",

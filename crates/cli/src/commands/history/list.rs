@@ -199,11 +199,6 @@ impl Notes {
             if !args.keys.is_prefix() {
                 output::error_line(ADD_PREFIX);
             }
-            if args.by_label || !args.filter.writers.labels.is_empty() {
-                output::error_line(
-                    "labels are recorded only from feature level 7; pontoon doctor shows the level",
-                );
-            }
             if !args.filter.writers.authors.is_empty() && args.archive.is_none() {
                 output::error_line(HIDDEN_AUTHORS);
             }

@@ -10,8 +10,8 @@ use pontoon_proto::message;
 use pontoon_proto::pb::pontoon::client::revision_at_response::Outcome;
 use pontoon_proto::pb::pontoon::client::{RevisionAtRequest, RevisionAtResponse};
 
-use super::revert::history::Records;
-use super::{USE_THE_ARCHIVE, service_error};
+use super::revert::history::keys_request;
+use super::{USE_THE_ARCHIVE, key_span, service_error};
 use crate::commands::KeyRange;
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
@@ -85,8 +85,9 @@ pub async fn start_of_period(context: &Context, period: Duration) -> Result<Opti
 }
 
 async fn compacted_revision(context: &Context) -> Result<i64, CommandError> {
-    let (_, compacted) = Records::of(&context.client, &KeyRange::of_prefix(Bytes::new())).await?;
-    Ok(compacted)
+    let first = KeyRange::of_prefix(Bytes::new()).key;
+    let request = keys_request(&key_span(&first, &first), 1..1);
+    Ok(context.client.history(request).await?.compact_revision)
 }
 
 fn before_first_write(time: Time) -> CommandError {

@@ -6,7 +6,11 @@ use super::{Check, ClusterHealth, Finding, Reports, names};
 use crate::status::member::MemberStatus;
 
 /// The features that `--max-feature-level` can hold back, each with its level.
-const FEATURES: [(u32, &str); 1] = [(7, "labels on writes, which undos need in order to stack")];
+const FEATURES: [(u32, &str); 3] = [
+    (8, "the cluster key, which closes the peer port"),
+    (8, "tokens that survive restarts"),
+    (8, "the addresses of clients with certificates in the history"),
+];
 
 pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
     health.findings.extend(versions(reports));
@@ -53,7 +57,7 @@ fn versions(reports: Reports<'_>) -> Option<Finding> {
         ));
     }
     let waiting = FEATURES.iter().filter(|(needed, _)| *needed > level);
-    let waiting = Vec::from_iter(waiting.map(|(_, feature)| *feature)).join(", ");
+    let waiting = Vec::from_iter(waiting.map(|(_, feature)| *feature)).join("; ");
     let holding = holders(&|max| max > 0 && max == level);
     if !waiting.is_empty() && !holding.is_empty() {
         found += &format!(", held by --max-feature-level of {holding}; waiting features: {waiting}");

@@ -3,7 +3,6 @@
 use pontoon_proto::pb::pontoon::client::SummarizeRequest;
 use pontoon_proto::pb::pontoon::client::summarize_request::Kind;
 
-use super::history::Records;
 use super::plan::{Plan, Scope};
 use super::report::Totals;
 use super::selection::Matches;
@@ -16,8 +15,6 @@ use crate::terminal::error::CommandError;
 use crate::terminal::format::quote;
 use crate::terminal::output;
 use crate::terminal::shown::shown;
-
-pub const NO_LABELS: &str = "The cluster does not record labels below feature level 7; see pontoon doctor.";
 
 /// Changes that are closer than this are probably steps of one script.
 const MAX_PAUSE_MS: i64 = 10_000;
@@ -49,19 +46,11 @@ pub async fn check_matches(
     if scope.range.range_end.is_empty() {
         message += &format!("\n{ADD_PREFIX}");
     }
-    if !writers.labels.is_empty() && scope.records != Records::Labels {
-        message += &format!("\n{NO_LABELS}");
-    }
     Err(CommandError::other(message))
 }
 
-pub fn print_selection_notes(scope: &Scope, totals: &Totals) {
-    if scope.records != Records::Labels && (totals.skips_changed_keys || scope.selection.has_only_authors()) {
-        output::error_line(format!(
-            "{NO_LABELS} An earlier undo therefore looks like any other write by its author. To restore a key that \
-             is skipped for this reason, use --revisions, or omit the selection."
-        ));
-    } else if totals.skips_changed_keys {
+pub fn print_selection_notes(totals: &Totals) {
+    if totals.skips_changed_keys {
         output::error_line(
             "To restore a skipped key, also select all of its later changes, including those that were undone.",
         );

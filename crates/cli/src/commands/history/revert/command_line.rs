@@ -127,15 +127,12 @@ impl CommandLines {
         self.revert.with(&(options + self.undo_options))
     }
 
-    /// Undoes some revisions, if there are any. Without `is_selectable`, it includes those in between, and therefore
-    /// only prints its plan.
-    pub fn undo_revisions(&self, revisions: &RevisionList, is_selectable: bool) -> Option<String> {
+    /// Undoes some revisions on etcd, if there are any. It includes those in between, in which case it only prints
+    /// its plan.
+    pub fn undo_revisions(&self, revisions: &RevisionList) -> Option<String> {
         let (first, last) = revisions.bounds()?;
         let mut options = format!(" --rev {} --keep-after {last}", first - 1);
-        if is_selectable {
-            options += &format!(" --revisions={revisions}");
-        }
-        if is_selectable || !revisions.has_gaps() {
+        if !revisions.has_gaps() {
             options += self.undo_options;
         }
         Some(self.revert.with(&options))

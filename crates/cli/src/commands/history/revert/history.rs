@@ -23,20 +23,22 @@ const WITHOUT_HISTORY: &str =
 pub enum Records {
     /// The server is etcd.
     Nothing,
-    /// The cluster is below feature level 7.
-    Authors,
     Labels,
 }
 
 impl Records {
-    /// Also returns the compacted revision, if the server reports it.
-    pub async fn of(client: &Client, range: &KeyRange) -> Result<(Records, i64), ClientError> {
+    /// Also returns the compacted revision, if the server reports it. Fails if a Pontoon cluster does not record
+    /// labels yet, because an undo could not be distinguished from other writes.
+    pub async fn of(client: &Client, range: &KeyRange) -> Result<(Records, i64), CommandError> {
         let request = keys_request(&key_span(&range.key, &range.key), 1..1);
         match client.history(request).await {
             Ok(page) if page.records_labels => Ok((Records::Labels, page.compact_revision)),
-            Ok(page) => Ok((Records::Authors, page.compact_revision)),
+            Ok(_) => Err(CommandError::other(
+                "the cluster is below feature level 7, so it cannot record this command's writes for an undo: \
+                 finish the upgrade of its members, which pontoon doctor shows",
+            )),
             Err(error) if is_unimplemented(&error) => Ok((Records::Nothing, 0)),
-            Err(error) => Err(error),
+            Err(error) => Err(error.into()),
         }
     }
 }

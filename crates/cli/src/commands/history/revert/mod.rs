@@ -260,7 +260,7 @@ pub async fn run(
     print_lease_advice(totals, plan.short_lease.as_ref());
     let has_selection = !scope.selection.is_everything();
     if has_selection {
-        cautions::print_selection_notes(&scope, totals);
+        cautions::print_selection_notes(totals);
     }
     let is_risky = cautions::warn_of_lost_keys(context, &scope, totals, &plan).await?;
     if totals.writes() == 0 {

@@ -328,19 +328,12 @@ impl<'a> Plan<'a> {
                     .await?;
             }
             if let Some(difference) = difference {
-                let lacks_labels =
-                    self.scope.records != Records::Labels && self.scope.selection.has_only_authors();
-                let conflict = if outcome.is_overwritten {
-                    Some(if trace.latest > keep_after {
-                        Reason::Changed
-                    } else {
-                        Reason::Overwritten
-                    })
-                } else if lacks_labels && tracer.may_be_undo(&key, outcome, at_target.as_ref()).await? {
-                    Some(Reason::MayBeUndo)
+                let reason = if trace.latest > keep_after {
+                    Reason::Changed
                 } else {
-                    None
+                    Reason::Overwritten
                 };
+                let conflict = outcome.is_overwritten.then_some(reason);
                 return Ok(Some(Candidate {
                     difference,
                     conflict,

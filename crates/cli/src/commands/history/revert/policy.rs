@@ -28,8 +28,6 @@ pub enum Reason {
     Changed,
     /// The key has a later change that is not selected.
     Overwritten,
-    /// The selected change looks like an undo, and the cluster has recorded no label for it.
-    MayBeUndo,
     /// The key has a new lease, which may be another client's.
     NewLease,
     HasLease,

@@ -83,10 +83,7 @@ impl Totals {
             let name = if is_listed { writer } else { "further writers" };
             *self.discarded.entry(name.to_string()).or_default() += 1;
         }
-        self.skips_changed_keys |= matches!(
-            action,
-            Action::Skip(Reason::Changed | Reason::Overwritten | Reason::MayBeUndo)
-        );
+        self.skips_changed_keys |= matches!(action, Action::Skip(Reason::Changed | Reason::Overwritten));
         if let Action::Skip(reason) = action {
             self.skips_objects |= matches!(
                 reason,
@@ -166,7 +163,6 @@ pub fn add_step(
         Action::Delete => ("delete", preview(now)),
         Action::Skip(Reason::Overwritten) => ("skip", "changed by another author".to_string()),
         Action::Skip(Reason::HasLease | Reason::NewLease) => ("skip", "has a lease".to_string()),
-        Action::Skip(Reason::MayBeUndo) => ("skip", "may have been restored by an earlier undo".to_string()),
         Action::Skip(Reason::HadLease) => ("skip", "had a lease".to_string()),
         Action::Skip(Reason::LeaseEnded) => ("skip", "its lease has ended".to_string()),
         Action::Skip(Reason::HeldLock) => ("skip", "is a lock".to_string()),

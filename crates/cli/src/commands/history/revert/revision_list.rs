@@ -1,4 +1,4 @@
-//! A list of revisions, such as `5,7-9`. It identifies the writes of an undo where labels are not recorded.
+//! A list of revisions, such as `5,7-9`.
 
 use std::fmt;
 use std::str::FromStr;

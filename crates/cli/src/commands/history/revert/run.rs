@@ -7,7 +7,6 @@ use pontoon_proto::message;
 
 use super::batches::{self, Applied, Batch, Batches};
 use super::bounds::Revisions;
-use super::cautions::NO_LABELS;
 use super::command_line::{CommandLines, RunLabel};
 use super::history::Records;
 use super::plan::{Current, Plan, Scope, Target, Words};
@@ -113,11 +112,10 @@ impl Run<'_> {
         if let Some(label) = self.recorded_label() {
             return Some(self.commands.undo_label(label, last));
         }
-        let is_selectable = self.scope.records != Records::Nothing;
-        if !is_selectable && applied.revisions.has_gaps() {
+        if applied.revisions.has_gaps() {
             output::error_line("An undo includes other clients' writes between the batches.");
         }
-        self.commands.undo_revisions(&applied.revisions, is_selectable)
+        self.commands.undo_revisions(&applied.revisions)
     }
 
     async fn at_once(
@@ -164,17 +162,9 @@ impl Run<'_> {
             "{doing} in batches. This is not atomic: clients can see a part of the changes.\n\
              To resume after an interruption: {resume}"
         ));
-        match self.scope.records {
-            Records::Labels => {
-                output::error_line(format!(
-                    "To take it back instead: {}",
-                    self.commands.undo_label(&self.label, None)
-                ));
-            }
-            Records::Authors => output::error_line(format!(
-                "{NO_LABELS} If this command is killed, its writes cannot be selected to take them back."
-            )),
-            Records::Nothing => {}
+        if let Some(label) = self.recorded_label() {
+            let undo = self.commands.undo_label(label, None);
+            output::error_line(format!("To take it back instead: {undo}"));
         }
         let on_skip = |key: &[u8]| {
             let printed = report::print_conflict(self.context, key);

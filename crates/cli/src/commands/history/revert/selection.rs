@@ -35,7 +35,7 @@ impl Selection {
         self.writers.is_everyone() && self.revisions.is_none()
     }
 
-    pub fn has_only_authors(&self) -> bool {
+    fn has_only_authors(&self) -> bool {
         let Writers { authors, labels } = &self.writers;
         !authors.is_empty() && labels.is_empty() && self.revisions.is_none()
     }

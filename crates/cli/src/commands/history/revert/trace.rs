@@ -118,39 +118,6 @@ impl Tracer<'_> {
         })
     }
 
-    /// Whether the first change to take back is a put of a value that another writer had replaced. Without a label,
-    /// that cannot be distinguished from an undo.
-    pub async fn may_be_undo(
-        self,
-        key: &Bytes,
-        outcome: Outcome,
-        at_target: Option<&KeyValue>,
-    ) -> Result<bool, CommandError> {
-        let target = self.revisions.target;
-        if outcome.base <= target {
-            return Ok(false);
-        }
-        let mut selected = None;
-        let mut is_repeated = false;
-        let mut compare = |pair: Option<&KeyValue>| {
-            let value = pair.map(|pair| pair.value.clone());
-            match &selected {
-                None => selected = Some(value),
-                Some(selected) => is_repeated |= selected.is_some() && *selected == value,
-            }
-        };
-        let request = list_request(&key_span(key, key), target + 1..outcome.base_until + 2);
-        let visit = |change: &Change| {
-            // The state to restore is not one that was replaced.
-            if revision_of(change) != outcome.base {
-                compare(change.kv.as_ref().filter(|_| !change.deleted));
-            }
-        };
-        self.history.for_each(request, visit).await?;
-        compare(at_target);
-        Ok(is_repeated)
-    }
-
     /// The outcome if earlier undos count as the changes that they restored, or `None` if the key has no undos.
     pub async fn outcome_with_undos(
         self,
