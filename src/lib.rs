@@ -124,6 +124,7 @@ pub mod internals {
     pub use pontoon_store::storage::wal::{Wal, WalOptions};
     pub use pontoon_store::storage::{Batch, MemoryEngine, keys, open_engine};
 
+    pub use crate::config::{SETTINGS, Setting, Support, spellings};
     #[cfg(feature = "count")]
     pub use crate::count::run as count;
     pub use crate::http::all_paths as http_paths;

@@ -1,11 +1,11 @@
-//! Output generated from the command-line definitions: completion scripts, man pages and reference pages.
+//! Output generated from the command-line definitions: completion scripts and man pages.
 
 use std::path::PathBuf;
 
 use anyhow::Context;
 use clap_complete::Shell;
 
-use super::{invoked_command, pontoon_command, print, reference};
+use super::{invoked_command, print};
 
 const HELP_COMPLETION: &str = "\
 Examples:
@@ -17,11 +17,6 @@ const HELP_MAN: &str = "\
 Examples:
   pontoon man | man -l -
   sudo pontoon man /usr/local/share/man/man1";
-
-const HELP_REFERENCE: &str = "\
-Examples:
-  pontoon reference settings
-  curl -s 127.0.0.1:2379/metrics | pontoon reference metrics";
 
 #[derive(clap::Subcommand)]
 pub enum Command {
@@ -36,13 +31,6 @@ pub enum Command {
     Man {
         /// Output directory
         dir: Option<PathBuf>,
-    },
-    // Hidden, because only documentation authors need it.
-    /// Print a reference page as Markdown
-    #[command(hide = true, after_help = HELP_REFERENCE)]
-    Reference {
-        /// Page to print; for metrics, pass a member's /metrics response on stdin
-        page: reference::Page,
     },
 }
 
@@ -65,6 +53,5 @@ pub fn run(command: Command) -> anyhow::Result<()> {
             clap_mangen::Man::new(invoked_command()).render(&mut page)?;
             print(page)
         }
-        Command::Reference { page } => print(reference::render(pontoon_command(), page)?),
     }
 }

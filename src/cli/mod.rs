@@ -18,7 +18,6 @@ mod local_data;
 mod logging;
 mod memory_monitor;
 mod recover;
-mod reference;
 mod runtime;
 mod snapshot;
 mod v2_backup;
@@ -189,7 +188,8 @@ fn report_usage(error: &clap::Error) -> Result<Exit, CommandError> {
     })
 }
 
-fn pontoon_command() -> Command {
+/// The definition of the whole command line.
+pub fn pontoon_command() -> Command {
     let serve = config::arguments(Command::new("serve").about("Run one member of a cluster"));
     let serve = serve
         .after_help("All settings: pontoon serve --help. To try three members: pontoon cluster")

@@ -4,4 +4,5 @@ mod alerts;
 mod architecture;
 mod examples;
 mod manual;
+pub mod pages;
 pub mod reference;

@@ -2,9 +2,7 @@
 //! HTTP path responds, and the settings, commands and metrics match the program's output.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pontoon::pb::v3lockpb::LockRequest;
@@ -13,6 +11,7 @@ use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic_prost::ProstCodec;
 
+use super::pages;
 use crate::support::cli::pontoon;
 use crate::support::cluster::{BINARY, Cluster, PATIENCE};
 use crate::support::http::get;
@@ -356,21 +355,6 @@ fn documented_fixed_limits_match_the_code() {
     }
 }
 
-/// Returns the output of `pontoon reference PAGE` for the given stdin.
-fn printed(page: &str, input: &str) -> String {
-    let mut program = Command::new(BINARY)
-        .args(["reference", page])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
-    // For pages that take no input, the process may exit before this write.
-    let _ = program.stdin.take().unwrap().write_all(input.as_bytes());
-    let output = program.wait_with_output().unwrap();
-    assert!(output.status.success(), "pontoon reference {page}");
-    String::from_utf8(output.stdout).unwrap()
-}
-
 /// If `PONTOON_REFERENCE` is set, this test regenerates the pages instead.
 #[test(multi_thread)]
 async fn pages_of_the_reference_match_the_generated_output() {
@@ -401,9 +385,12 @@ async fn pages_of_the_reference_match_the_generated_output() {
         (page.contains("Remote=") && page.contains("pontoon_archive_base_age_seconds{")).then_some(page)
     })
     .await;
-    for (page, input) in [("settings", ""), ("commands", ""), ("metrics", &metrics)] {
+    for (page, printed) in [
+        ("settings", pages::settings()),
+        ("commands", pages::commands()),
+        ("metrics", pages::metrics(&metrics)),
+    ] {
         let name = format!("docs/reference/{page}.md");
-        let printed = printed(page, input);
         if std::env::var_os("PONTOON_REFERENCE").is_some() {
             let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&name);
             std::fs::write(path, &printed).unwrap();

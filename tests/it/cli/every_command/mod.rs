@@ -112,7 +112,11 @@ fn assert_options_exist(row: &Row, stderr: &str) {
     let names = Vec::from_iter(row.line.split(' ').take_while(is_name).take(2));
     let help = |count| String::from_utf8(pontoon(&[&names[..count], &["--help"]].concat()).stdout).unwrap();
     let help = String::from_iter((0..=names.len()).map(help));
-    let is_about_others = |line: &&str| line.contains("pontoon ") || line.contains("members'");
+    let is_about_others = |line: &&str| {
+        ["pontoon ", "cargo ", "members'"]
+            .iter()
+            .any(|word| line.contains(word))
+    };
     for line in stderr.lines().filter(|line| !is_about_others(line)) {
         let words = line.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
         for option in words.filter(|word| word.starts_with("--")) {
@@ -123,7 +127,7 @@ fn assert_options_exist(row: &Row, stderr: &str) {
 
 #[test]
 fn every_command_has_a_row() {
-    let page = String::from_utf8(pontoon(&["reference", "commands"]).stdout).unwrap();
+    let page = crate::docs::pages::commands();
     let headings = page.lines().filter(|line| line.starts_with("##"));
     let names = headings.map(|line| format!("{} ", line.trim_start_matches(['#', ' '])));
     let names = BTreeSet::from_iter(names.filter(|name| name.starts_with(char::is_lowercase)));

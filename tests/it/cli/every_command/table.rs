@@ -224,7 +224,6 @@ pub fn rows() -> Vec<Row> {
         row("completion bash").offline(),
         row("man").offline(),
         row("man occupied").offline(),
-        row("reference settings").offline(),
 
         row("chaos kill-leader --cluster $OTHER_DIR").offline(),
         row("check perf --duration 200ms").exits(&[0, 1]),

@@ -1,49 +1,19 @@
-//! `pontoon reference`: generates Markdown pages for `docs/reference/`.
+//! Generates the settings, commands and metrics pages of `docs/reference/`.
 //!
 //! The pages are built from the definitions that the program itself uses: the settings table, the command
-//! line, and a member's `/metrics` output. An integration test compares the files with this output, and can
-//! regenerate them.
+//! line, and a member's `/metrics` output. [`super::reference`] compares the files with them, or rewrites the files.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{IsTerminal, Read};
 
-use anyhow::{Context, ensure};
 use clap::builder::PossibleValue;
 use clap::{Arg, ArgAction, Command};
+use pontoon::internals::{SETTINGS, Setting, Support, spellings};
 use pontoon_cli::terminal::error::Exit;
 use pontoon_cli::terminal::program::Program;
 
-use crate::config::{SETTINGS, Setting, Support, spellings};
-
-#[derive(Clone, Copy, clap::ValueEnum)]
-pub enum Page {
-    Settings,
-    Commands,
-    Metrics,
-}
-
-pub fn render(root: Command, page: Page) -> anyhow::Result<String> {
-    match page {
-        Page::Settings => Ok(settings()),
-        Page::Commands => Ok(commands(root)),
-        Page::Metrics => {
-            let mut stdin = std::io::stdin();
-            ensure!(
-                !stdin.is_terminal(),
-                "stdin: expected a member's /metrics response"
-            );
-            let mut exported = String::new();
-            stdin.read_to_string(&mut exported).context("stdin")?;
-            metrics(&exported)
-        }
-    }
-}
-
 /// The header of every page.
-fn page_header(title: &str, page: &str, text: &str) -> String {
-    format!(
-        "<!-- Printed by `pontoon reference {page}`: edit the texts in src/. -->\n\n# {title}\n\n{text}\n"
-    )
+fn page_header(title: &str, text: &str) -> String {
+    format!("<!-- Written by `just generate`: edit the texts in src/. -->\n\n# {title}\n\n{text}\n")
 }
 
 /// A table header, preceded by an empty line.
@@ -147,8 +117,8 @@ const SECTIONS: [(&str, &str); 10] = [
     ("log-level", "Logging"),
 ];
 
-fn settings() -> String {
-    let mut page = page_header("Settings", "settings", SETTINGS_TEXT);
+pub fn settings() -> String {
+    let mut page = page_header("Settings", SETTINGS_TEXT);
     let mut refused: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for setting in SETTINGS {
         if let Some((_, title)) = SECTIONS.iter().find(|(first, _)| *first == setting.name) {
@@ -252,14 +222,13 @@ const EXIT_CODES: [(Exit, &str); 9] = [
     ),
 ];
 
-fn commands(mut root: Command) -> String {
+pub fn commands() -> String {
+    let mut root = pontoon::cli::pontoon_command();
     root.build();
-    let mut page = page_header("Commands", "commands", COMMANDS_TEXT);
+    let mut page = page_header("Commands", COMMANDS_TEXT);
     let link = |command: &Command| format!("[`{0}`](#{0})", command.get_name());
     page += &format!(
-        "
-{}
-",
+        "\n{}\n",
         Vec::from_iter(visible_subcommands(&root).map(link)).join(", ")
     );
     page += &format!("\n## Exit codes\n{}", table_header(&["code", "meaning"]));
@@ -463,7 +432,7 @@ struct Metric<'a> {
 }
 
 /// Renders the metrics page from a member's `/metrics` output.
-fn metrics(exported: &str) -> anyhow::Result<String> {
+pub fn metrics(exported: &str) -> String {
     let mut metrics: BTreeMap<&str, Metric<'_>> = BTreeMap::new();
     let mut last = "";
     for line in exported.lines() {
@@ -483,8 +452,7 @@ fn metrics(exported: &str) -> anyhow::Result<String> {
             metrics.entry(last).or_default().labels.extend(labels);
         }
     }
-    ensure!(!metrics.is_empty(), "stdin: no metrics found");
-    let mut page = page_header("Metrics", "metrics", METRICS_TEXT);
+    let mut page = page_header("Metrics", METRICS_TEXT);
     page += &table_header(&["metric", "type", "labels", "meaning"]);
     for (name, metric) in metrics {
         let labels: Vec<String> = metric.labels.into_iter().map(code).collect();
@@ -495,5 +463,5 @@ fn metrics(exported: &str) -> anyhow::Result<String> {
             &prose(metric.meaning),
         ]);
     }
-    Ok(page)
+    page
 }
