@@ -1,6 +1,7 @@
 //! etcd's feature gates, `--feature-gates=A=true,B=false`.
 
 use anyhow::bail;
+use pontoon_proto::go;
 
 use super::kind::items;
 use super::sources::Values;
@@ -41,10 +42,8 @@ pub fn is_on(values: &Values, gate: &str) -> anyhow::Result<bool> {
                 GATES.join(", ")
             );
         }
-        let is_on = match value.trim().to_ascii_lowercase().as_str() {
-            "true" | "t" | "1" => true,
-            "false" | "f" | "0" => false,
-            _ => bail!("{}: {name} needs =true or =false", values.label("feature-gates")),
+        let Ok(is_on) = go::boolean(&value.trim().to_ascii_lowercase()) else {
+            bail!("{}: {name} needs =true or =false", values.label("feature-gates"));
         };
         if name.trim() == gate {
             found = is_on;

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use pontoon_proto::go;
 use pontoon_transport::address::socket_path;
 
 /// As in etcd. Much longer durations overflow when added to a time.
@@ -121,19 +122,15 @@ fn printable(text: &str) -> anyhow::Result<String> {
 /// Accepts the spellings of Go's flags and of YAML.
 fn boolean(text: &str) -> anyhow::Result<bool> {
     match text.to_ascii_lowercase().as_str() {
-        "true" | "t" | "1" | "yes" | "on" => Ok(true),
-        "false" | "f" | "0" | "no" | "off" => Ok(false),
-        _ => bail!("expected true or false"),
+        "yes" | "on" => Ok(true),
+        "no" | "off" => Ok(false),
+        other => go::boolean(other).map_err(anyhow::Error::msg),
     }
 }
 
-/// Accepts `1_000` and `0x10`, as Go's flags and TOML do.
+/// Accepts `1_000` and `0x10`, as Go's flags and TOML do. A leading zero alone does not select octal.
 pub fn integer(text: &str) -> Option<i64> {
-    let digits = text.replace('_', "");
-    match digits.strip_prefix("0x") {
-        Some(hex) => i64::from_str_radix(hex, 16).ok(),
-        None => digits.parse().ok(),
-    }
+    text.parse().ok().or_else(|| go::integer(text)?.try_into().ok())
 }
 
 fn size(text: &str) -> anyhow::Result<i64> {
@@ -165,9 +162,8 @@ pub fn duration(text: &str, unit: Duration, unit_name: &str) -> anyhow::Result<D
 /// Parses a duration such as `1h30m`.
 pub fn duration_with_unit(text: &str) -> Option<Duration> {
     // `5M` would mean five months.
-    pontoon_proto::duration::parse(text)
-        .ok()
-        .filter(|_| !text.contains('M'))
+    let is_allowed = !text.contains('M') && !text.starts_with('-');
+    go::duration(text).ok().filter(|_| is_allowed)
 }
 
 fn urls(text: &str) -> anyhow::Result<Vec<String>> {

@@ -12,6 +12,7 @@ mod author;
 pub mod codec;
 pub mod duration;
 pub mod error;
+pub mod go;
 pub mod input;
 pub mod label;
 pub mod lock_queue;

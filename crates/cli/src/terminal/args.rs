@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::builder::{OsStringValueParser, TypedValueParser};
-use pontoon_proto::prefix_end;
+use pontoon_proto::{go, prefix_end};
 
 use super::error::CommandError;
 
@@ -38,37 +38,8 @@ pub fn parse_duration(name: &str, text: &str) -> Result<Duration, CommandError> 
     })
 }
 
-pub fn parse_go_bool(text: &str) -> Result<bool, &'static str> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("expected true or false"),
-    }
-}
-
-/// Accepts the literals of Go, such as `0x1f`, `017` and `1_000`.
-pub fn parse_go_integer(text: &str) -> Option<i128> {
-    let digits = text.trim_start_matches(['+', '-']);
-    let sign = &text[..text.len() - digits.len()];
-    let digits = digits.replace('_', "").to_ascii_lowercase();
-    let (radix, digits) = match digits.split_at_checked(2) {
-        Some(("0x", digits)) => (16, digits),
-        Some(("0o", digits)) => (8, digits),
-        Some(("0b", digits)) => (2, digits),
-        _ if digits.starts_with('0') => (8, &digits[..]),
-        _ => (10, &digits[..]),
-    };
-    i128::from_str_radix(&format!("{sign}{digits}"), radix).ok()
-}
-
-/// Also accepts Go's `.5s`, and its negative durations, which mean zero.
 pub fn parse_go_duration(text: &str) -> Result<Duration, String> {
-    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let zero = if unsigned.starts_with('.') { "0" } else { "" };
-    match pontoon_proto::duration::parse(&format!("{zero}{unsigned}")) {
-        Ok(_) if text.starts_with('-') => Ok(Duration::ZERO),
-        parsed => parsed.map_err(|error| format!("{error}; expected a duration such as 5s or 500ms")),
-    }
+    go::duration(text).map_err(|error| format!("{error}; expected a duration such as 5s or 500ms"))
 }
 
 /// Parses `--consistency`.

@@ -9,8 +9,9 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, CommandFactory, Parser};
 use pontoon_client::Label;
+use pontoon_proto::go;
 
-use super::args::{parse_go_bool, parse_go_duration};
+use super::args::parse_go_duration;
 use super::error::CommandError;
 use super::format::OutputFormat;
 use super::output;
@@ -89,7 +90,7 @@ pub struct GlobalOptions {
     pub(super) insecure_skip_tls_verify: bool,
     /// If false, use https:// for endpoints without a scheme
     #[arg(long, value_name = "VALUE")]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_go_bool)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = go::boolean)]
     pub(super) insecure_transport: Option<bool>,
     /// Log each request to stderr
     #[arg(long)]
@@ -105,7 +106,7 @@ pub struct GlobalOptions {
     pub(super) discovery_nameserver: Option<String>,
     /// If false, ignore SRV records without TLS
     #[arg(long, value_name = "VALUE")]
-    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_go_bool)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = go::boolean)]
     pub(super) insecure_discovery: Option<bool>,
     #[arg(skip)]
     pub(super) connection_arguments: Vec<String>,
@@ -236,12 +237,7 @@ fn variable_value(arg: &Arg, prefixes: &[&str]) -> Option<String> {
     // etcdctl does not fail for an invalid variable. False is the safe value of every switch.
     if kind == TypeId::of::<bool>() {
         let warn = |error: &&str| output::error_line(format!("warning: {variable}: {error}; using false"));
-        return Some(
-            parse_go_bool(&value)
-                .inspect_err(warn)
-                .unwrap_or(false)
-                .to_string(),
-        );
+        return Some(go::boolean(&value).inspect_err(warn).unwrap_or(false).to_string());
     }
     if kind == TypeId::of::<Duration>()
         && Program::current().is_etcds()

@@ -16,8 +16,8 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use clap::{Arg, ArgAction, Command};
+use pontoon_proto::go;
 
-use super::args::{parse_go_bool, parse_go_integer};
 use super::output;
 use super::program::Program;
 
@@ -209,7 +209,7 @@ impl<'a> Line<'a> {
         if matches!(arg.get_action(), ArgAction::SetTrue)
             && let Ok(is_set) = value
                 .as_ref()
-                .map_or(Ok(true), |value| parse_go_bool(&value.to_string_lossy()))
+                .map_or(Ok(true), |value| go::boolean(&value.to_string_lossy()))
         {
             self.flags.retain(|(_, earlier)| *earlier != flag);
             self.disabled.retain(|earlier| earlier != name);
@@ -235,7 +235,7 @@ impl<'a> Line<'a> {
         if kind == TypeId::of::<i64>() || kind == TypeId::of::<u64>() {
             return value
                 .to_str()
-                .and_then(parse_go_integer)
+                .and_then(go::integer)
                 .map_or(value, |number| number.to_string().into());
         }
         let mut flags = self.flags.iter().rev();

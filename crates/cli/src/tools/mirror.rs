@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use pontoon_client::{Client, Options, retry};
+use pontoon_proto::go;
 use pontoon_proto::pb::etcdserverpb::{TxnRequest, WatchCreateRequest};
 use pontoon_proto::pb::mvccpb::KeyValue;
 use pontoon_transport::tls::Files;
@@ -22,7 +23,7 @@ use pontoon_transport::tls::Files;
 use super::replication::batch::{Batches, Change, Overwrites};
 use super::replication::read_ahead::read_ahead;
 use super::replication::{TxnLimit, changes_by_revision, read_prefix, report_retry, split_endpoints};
-use crate::terminal::args::{parse_go_bool, prefix_range};
+use crate::terminal::args::prefix_range;
 use crate::terminal::context::{Context, login, tls};
 use crate::terminal::error::CommandError;
 use crate::terminal::output;
@@ -75,7 +76,7 @@ pub struct Args {
     #[arg(long, value_name = "VALUE")]
     dest_key: Option<String>,
     /// Same as the option without dest-, but for the destination
-    #[arg(long, value_name = "VALUE", value_parser = parse_go_bool)]
+    #[arg(long, value_name = "VALUE", value_parser = go::boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     dest_insecure_transport: Option<bool>,
 }

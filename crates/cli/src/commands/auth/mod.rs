@@ -5,11 +5,12 @@ pub mod user_keys;
 use bytes::Bytes;
 use clap::ArgAction;
 use pontoon_client::{ApiError, Client, ClientError};
+use pontoon_proto::go;
 use pontoon_proto::pb::authpb::permission::Type;
 use pontoon_proto::pb::authpb::{Permission, UserAddOptions};
 use pontoon_proto::pb::etcdserverpb::*;
 
-use crate::terminal::args::{OPEN_END, bytes_parser, parse_go_bool, prefix_range};
+use crate::terminal::args::{OPEN_END, bytes_parser, prefix_range};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::format::{range_name, role_lines};
@@ -122,7 +123,7 @@ pub struct PasswordInput {
     /// If false, read the password once from stdin, without a prompt
     #[arg(long, value_name = "VALUE", action = ArgAction::Set, default_value_t = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    #[arg(value_parser = parse_go_bool)]
+    #[arg(value_parser = go::boolean)]
     interactive: bool,
 }
 
