@@ -2,6 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
+use rustix::param::{clock_ticks_per_second, page_size};
+
 use super::text::MetricsText;
 use crate::config::HttpOptions;
 use crate::process::log_queue;
@@ -92,19 +96,19 @@ fn dropped_diagnostics(page: &mut MetricsText) {
 }
 
 fn process(page: &mut MetricsText) {
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    let status = read("/proc/self/status");
-    // In KiB.
-    let memory = |name: &str| field(&status, name).map_or(0, |kib| kib * 1024);
+    // Without `/proc`, these metrics are zero.
+    let stat = Stat::from_file("/proc/self/stat").ok();
+    let stat = stat.as_ref();
+    let seconds = |ticks: u64| ticks as f64 / clock_ticks_per_second() as f64;
     page.gauge(
         "process_resident_memory_bytes",
         "Memory in use.",
-        memory("VmRSS:"),
+        stat.map_or(0, |stat| stat.rss * page_size() as u64),
     );
     page.gauge(
         "process_virtual_memory_bytes",
         "Memory mapped.",
-        memory("VmSize:"),
+        stat.map_or(0, |stat| stat.vsize),
     );
     let (open, most) = crate::server::resources::fd_limit::open_files().unwrap_or_default();
     page.gauge("process_open_fds", "File descriptors in use.", open);
@@ -115,51 +119,24 @@ fn process(page: &mut MetricsText) {
     );
     page.gauge("os_fd_used", "File descriptors in use.", open);
     page.gauge("os_fd_limit", "Maximum number of open file descriptors.", most);
-    let stat = read("/proc/self/stat");
-    let ticks = ticks(&stat);
     page.counter(
         "process_cpu_seconds_total",
         "CPU time used.",
-        ticks.map_or(0.0, |(used, _)| used),
+        stat.map_or(0.0, |stat| seconds(stat.utime + stat.stime)),
     );
-    let booted = field(&read("/proc/stat"), "btime").unwrap_or(0) as f64;
+    let booted = boot_time().unwrap_or(0) as f64;
     page.gauge(
         "process_start_time_seconds",
         "Start time of the process, in seconds since the Unix epoch.",
-        ticks.map_or(0.0, |(_, started)| booted + started),
+        stat.map_or(0.0, |stat| booted + seconds(stat.starttime)),
     );
 }
 
-/// The first number after `name`.
-fn field(text: &str, name: &str) -> Option<u64> {
-    let rest = text.lines().find_map(|line| line.strip_prefix(name))?;
-    rest.split_whitespace().next()?.parse().ok()
-}
-
-/// Returns the CPU time used and the process start time since boot, both in seconds.
-fn ticks(stat: &str) -> Option<(f64, f64)> {
-    // Parse after the program name, which may contain any character. A tick is 1/100 s on every Linux
-    // platform.
-    let rest: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let tick = |at: usize| rest.get(at)?.parse::<f64>().ok();
-    Some(((tick(11)? + tick(12)?) / 100.0, tick(19)? / 100.0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn proc_files_are_parsed() {
-        let stat = "42 (a (odd) name) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 0 0 20 0 4 0 1234 1 1";
-        assert_eq!(ticks(stat), Some((3.0, 12.34)));
-        assert_eq!(field("Name: x\nVmRSS:\t  12 kB\n", "VmRSS:"), Some(12));
-        assert_eq!(
-            field(
-                "Max open files            1024                 4096 files\n",
-                "Max open files"
-            ),
-            Some(1024)
-        );
-    }
+/// In seconds since the Unix epoch.
+fn boot_time() -> Option<u64> {
+    let stat = std::fs::read_to_string("/proc/stat").ok()?;
+    stat.lines()
+        .find_map(|line| line.strip_prefix("btime "))?
+        .parse()
+        .ok()
 }

@@ -1,37 +1,86 @@
 //! `pontoon top` and its key bindings, in a pseudo-terminal.
 
 use std::io::Write;
+use std::num::NonZeroU16;
 use std::process::{Child, Command, Stdio};
+
+use parking_lot::Mutex;
 
 use crate::support::cluster::{BINARY, PATIENCE, machine};
 use crate::support::playground::Playground;
 use crate::support::process::{kill_and_reap, wait_for};
 use crate::support::programs::require;
 
+/// The terminal is tall enough that no event scrolls off the screen during a test.
+const ROWS: NonZeroU16 = NonZeroU16::new(200).unwrap();
+const COLUMNS: NonZeroU16 = NonZeroU16::new(160).unwrap();
+/// `top` hides the cursor after each frame.
+const END_OF_FRAME: &[u8] = b"\x1b[?25l";
+
 /// A command that runs in a pseudo-terminal created by `script`.
 pub(super) struct Terminal {
     child: Child,
     transcript: std::path::PathBuf,
+    replay: Mutex<Replay>,
+}
+
+/// `top` sends only the cells that have changed, so its screens are rebuilt with a terminal emulator.
+struct Replay {
+    emulator: vt100::Parser,
+    /// The length of the transcript that the emulator has processed.
+    processed: usize,
+    frames: Vec<String>,
+}
+
+impl Replay {
+    fn catch_up(&mut self, transcript: &[u8]) {
+        let is_end = |bytes: &[u8]| bytes == END_OF_FRAME;
+        while let Some(at) = transcript[self.processed..]
+            .windows(END_OF_FRAME.len())
+            .position(is_end)
+        {
+            let end = self.processed + at + END_OF_FRAME.len();
+            self.emulator.process(&transcript[self.processed..end]);
+            self.processed = end;
+            self.frames.push(self.emulator.screen().contents());
+        }
+    }
 }
 
 impl Terminal {
-    /// The terminal is tall enough that no event scrolls off the screen during a test.
     pub fn start(command: &str, transcript: std::path::PathBuf) -> Terminal {
         let child = Command::new(require("script"))
-            .args(["-qfc", &format!("stty rows 200 cols 160; exec {command}")])
+            .args([
+                "-qfc",
+                &format!("stty rows {ROWS} cols {COLUMNS}; exec {command}"),
+            ])
             .arg(&transcript)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        Terminal { child, transcript }
+        let replay = Replay {
+            emulator: vt100::Parser::new(ROWS, COLUMNS, 0),
+            processed: 0,
+            frames: Vec::new(),
+        };
+        Terminal {
+            child,
+            transcript,
+            replay: Mutex::new(replay),
+        }
     }
 
-    /// The last complete screen, with its escape codes.
+    /// Passes all frames so far to `inspect`.
+    fn with_frames<T>(&self, inspect: impl FnOnce(&[String]) -> T) -> T {
+        let mut replay = self.replay.lock();
+        replay.catch_up(&std::fs::read(&self.transcript).unwrap_or_default());
+        inspect(&replay.frames)
+    }
+
+    /// The last complete screen.
     pub fn screen(&self) -> String {
-        let transcript = std::fs::read(&self.transcript).unwrap();
-        let transcript = String::from_utf8_lossy(&transcript);
-        transcript.rsplit("\x1b[H").nth(1).unwrap_or_default().to_string()
+        self.with_frames(|frames| frames.last().cloned().unwrap_or_default())
     }
 
     fn press(&mut self, keys: &[u8]) {
@@ -39,12 +88,13 @@ impl Terminal {
         stdin.write_all(keys).and_then(|()| stdin.flush()).unwrap();
     }
 
-    /// Waits until `part` appears in the output after offset `from`. Returns the length of the output.
+    /// Waits until `part` appears in a frame from number `from` on. Returns the number of the next frame.
     pub async fn await_output(&self, from: usize, part: &str) -> usize {
         wait_for(PATIENCE, part, || async {
-            let bytes = std::fs::read(&self.transcript).unwrap_or_default();
-            let text = String::from_utf8_lossy(bytes.get(from..)?).into_owned();
-            text.contains(part).then_some(bytes.len())
+            self.with_frames(|frames| {
+                let has_appeared = frames[from..].iter().any(|frame| frame.contains(part));
+                has_appeared.then_some(frames.len())
+            })
         })
         .await
     }

@@ -25,7 +25,7 @@ use crate::tools::bench::plan::Plan;
 use crate::tools::bench::schedule::End;
 use crate::tools::bench::stats::{LoadStats, per_second};
 use crate::tools::bench::workers::Workers;
-use crate::tools::metrics;
+use crate::tools::status;
 
 const VALUE_BYTES: usize = 1024;
 /// `check perf` fails if any request takes longer, in seconds.
@@ -36,7 +36,6 @@ const MAX_STDDEV: f64 = 0.1;
 const MIN_RATE_FRACTION: f64 = 0.9;
 /// Concurrent requests of `check datascale`.
 const DATASCALE_CLIENTS: u64 = 50;
-const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 
 const HELP_PERF: &str = "\
 Loads: s is 150 writes per second from 50 clients, m is 1000 from 200, l is 8000 from 500, and xl is 15000 \
@@ -208,9 +207,10 @@ async fn datascale(context: &Context, args: &CommonArgs) -> Result<(bool, String
 async fn resident_memory(context: &Context, endpoint: &str) -> Result<f64, CommandError> {
     let failed =
         |why: &str| CommandError::other(format!("cannot read memory usage from {endpoint}/metrics: {why}"));
-    let text = metrics::fetch(context, endpoint, METRICS_TIMEOUT).await;
-    let text = text.map_err(|error| failed(&error.to_string()))?;
-    metrics::value(&text, "process_resident_memory_bytes")
+    let metrics = status::metrics_at(&context.options, endpoint).await;
+    let metrics = metrics.map_err(|error| failed(&error.to_string()))?;
+    metrics
+        .value("process_resident_memory_bytes")
         .ok_or_else(|| failed("process_resident_memory_bytes is missing"))
 }
 

@@ -2,19 +2,16 @@
 
 use std::io::{BufRead, IsTerminal, Write};
 
-use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
-
 use super::error::CommandError;
 
+/// As with etcdctl, a script can provide the password on stdin.
 pub fn prompt(question: &str) -> Result<String, CommandError> {
-    let mut stderr = std::io::stderr();
-    let _ = write!(stderr, "{question}").and_then(|()| stderr.flush());
-    let echo_disabled = EchoDisabled::start();
-    let line = read_line();
-    if echo_disabled.is_some() {
-        let _ = writeln!(stderr);
+    if std::io::stdin().is_terminal() {
+        return rpassword::prompt_password(question).map_err(cannot_read);
     }
-    line
+    // The password can be read even if stderr is closed.
+    let _ = write!(std::io::stderr(), "{question}");
+    read_line()
 }
 
 /// Prompts twice, because the user cannot see typos.
@@ -33,30 +30,13 @@ pub fn prompt_twice(user: &str) -> Result<String, CommandError> {
 
 pub fn read_line() -> Result<String, CommandError> {
     let mut line = String::new();
-    let read = std::io::stdin().lock().read_line(&mut line);
-    read.map_err(|error| CommandError::invalid_input(format!("cannot read the password: {error}")))?;
+    std::io::stdin()
+        .lock()
+        .read_line(&mut line)
+        .map_err(cannot_read)?;
     Ok(line.trim_end_matches(['\r', '\n']).to_string())
 }
 
-/// Disables terminal echo until dropped. Holds the terminal's original settings.
-struct EchoDisabled(Termios);
-
-impl EchoDisabled {
-    fn start() -> Option<EchoDisabled> {
-        let stdin = std::io::stdin();
-        if !stdin.is_terminal() {
-            return None;
-        }
-        let original = tcgetattr(&stdin).ok()?;
-        let mut without_echo = original.clone();
-        without_echo.local_modes.remove(LocalModes::ECHO);
-        tcsetattr(&stdin, OptionalActions::Flush, &without_echo).ok()?;
-        Some(EchoDisabled(original))
-    }
-}
-
-impl Drop for EchoDisabled {
-    fn drop(&mut self) {
-        let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
-    }
+fn cannot_read(error: std::io::Error) -> CommandError {
+    CommandError::invalid_input(format!("cannot read the password: {error}"))
 }

@@ -10,7 +10,7 @@ pub mod doctor;
 pub mod events;
 pub mod import;
 pub mod init;
-pub(crate) mod metrics;
 pub mod mirror;
 mod replication;
+pub(crate) mod status;
 pub mod top;

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
+use procfs_core::FromRead;
+use procfs_core::process::Stat;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// How often the table is read while a job is ending.
@@ -40,20 +42,9 @@ pub fn own_id() -> i32 {
 
 pub fn list() -> io::Result<Vec<Process>> {
     if cfg!(target_os = "linux") {
-        // A process may exit between the two reads.
         let entries = std::fs::read_dir("/proc")?.flatten();
-        let stats = entries
-            .filter(|entry| {
-                entry
-                    .file_name()
-                    .as_encoded_bytes()
-                    .iter()
-                    .all(u8::is_ascii_digit)
-            })
-            .filter_map(|entry| std::fs::read(entry.path().join("stat")).ok());
-        return Ok(stats
-            .filter_map(|stat| parse_stat(&String::from_utf8_lossy(&stat)))
-            .collect());
+        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        return Ok(ids.filter_map(read_stat).collect());
     }
     let ps = std::process::Command::new("ps")
         .args(["-A", "-o", "pid=", "-o", "ppid="])
@@ -69,13 +60,13 @@ pub fn list() -> io::Result<Vec<Process>> {
         .collect())
 }
 
-/// Parses `pid (name) state ppid pgrp session …`. The name may contain any character.
-fn parse_stat(stat: &str) -> Option<Process> {
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
+/// Returns `None` if the process has exited.
+fn read_stat(id: i32) -> Option<Process> {
+    let stat = Stat::from_file(format!("/proc/{id}/stat")).ok()?;
     Some(Process {
-        id: stat.split(' ').next()?.parse().ok()?,
-        parent: fields.nth(1)?.parse().ok()?,
-        session: fields.nth(1)?.parse().ok()?,
+        id,
+        parent: stat.ppid,
+        session: stat.session,
     })
 }
 
@@ -106,9 +97,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn process_name_cannot_imitate_other_fields() {
-        let process = parse_stat("7 (a) S 1 1 1) R 5 6 4 0").unwrap();
-        assert_eq!((process.id, process.parent, process.session), (7, 5, 4));
+    fn table_has_this_process_and_its_parent() {
+        let own = list().unwrap().into_iter().find(|process| process.id == own_id());
+        assert_eq!(
+            own.unwrap().parent,
+            std::os::unix::process::parent_id().cast_signed()
+        );
     }
 
     #[test]

@@ -37,7 +37,6 @@ pub mod workers;
 use std::future::pending;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::time::Duration;
 
 pub use args::Args;
 use client::Shared;
@@ -48,13 +47,11 @@ use processes::Usage;
 use report::Report;
 use workers::Workers;
 
-use super::metrics;
+use super::status;
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, failure_if};
 use crate::terminal::format::{OutputFormat, Printable};
 use crate::terminal::output;
-
-const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub async fn run(context: &Context, args: Args) -> Result<ExitCode, CommandError> {
     let plan = Plan::new(args)?;
@@ -126,8 +123,8 @@ async fn warn_if_unoptimized(context: &Context, endpoints: &[String]) {
         warn("this benchmark client");
     }
     let check = async |endpoint: &String| {
-        let text = metrics::fetch(context, endpoint, METRICS_TIMEOUT).await;
-        if text.is_ok_and(|text| metrics::value(&text, "pontoon_build_optimized") == Some(0.0)) {
+        let metrics = status::metrics_at(&context.options, endpoint).await;
+        if metrics.is_ok_and(|metrics| metrics.value("pontoon_build_optimized") == Some(0.0)) {
             warn(&format!("the server at {endpoint}"));
         }
     };

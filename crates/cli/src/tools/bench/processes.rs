@@ -1,6 +1,7 @@
 //! CPU time, memory and disk writes of the servers' processes, from `/proc`.
 
-use std::path::PathBuf;
+use procfs_core::FromRead;
+use procfs_core::process::{Io, Stat};
 
 use crate::terminal::error::CommandError;
 
@@ -15,22 +16,14 @@ pub struct Usage {
 
 impl Usage {
     pub fn read(process: u32) -> Result<Usage, CommandError> {
-        let file = |name: &str| PathBuf::from(format!("/proc/{process}/{name}"));
-        let read_file = |name: &str| {
-            std::fs::read_to_string(file(name)).map_err(|error| {
-                CommandError::bad_arguments(format!("cannot read {}: {error}", file(name).display()))
-            })
-        };
-        let malformed = |name: &str| CommandError::other(format!("cannot parse {}", file(name).display()));
-        let ticks = cpu_ticks(&read_file("stat")?).ok_or_else(|| malformed("stat"))?;
-        let status = read_file("status")?;
+        let stat = Stat::from_file(format!("/proc/{process}/stat")).map_err(|error| {
+            CommandError::bad_arguments(format!("cannot read process {process}: {error}"))
+        })?;
+        let io = Io::from_file(format!("/proc/{process}/io")).ok();
         Ok(Usage {
-            cpu_s: ticks as f64 / rustix::param::clock_ticks_per_second() as f64,
-            // A process that has exited has no such line.
-            resident_bytes: field_value(&status, "VmRSS:").map_or(0, |kib| kib * 1024),
-            written_bytes: read_file("io")
-                .ok()
-                .and_then(|io| field_value(&io, "write_bytes:")),
+            cpu_s: (stat.utime + stat.stime) as f64 / rustix::param::clock_ticks_per_second() as f64,
+            resident_bytes: stat.rss * rustix::param::page_size() as u64,
+            written_bytes: io.map(|io| io.write_bytes),
         })
     }
 
@@ -49,44 +42,9 @@ impl Usage {
     }
 }
 
-/// Sums `utime` and `stime`, the 14th and 15th fields of `/proc/PID/stat`. The second field is the name in
-/// parentheses, which may itself contain spaces and parentheses.
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    let (_, after_name) = stat.rsplit_once(')')?;
-    let mut words = after_name.split_ascii_whitespace().skip(11);
-    let user: u64 = words.next()?.parse().ok()?;
-    let system: u64 = words.next()?.parse().ok()?;
-    Some(user + system)
-}
-
-/// The number in the line that begins with `name`.
-fn field_value(text: &str, name: &str) -> Option<u64> {
-    let value = text.lines().find_map(|line| line.strip_prefix(name))?;
-    value.split_ascii_whitespace().next()?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn cpu_is_user_and_system_time() {
-        let stat = "77 (a) b) S 1 77 77 0 -1 4194560 100 0 0 0 1234 66 5 6 20 0 9 0 300 1000 200";
-        assert_eq!(cpu_ticks(stat), Some(1300));
-        assert_eq!(cpu_ticks("77 (short) S 1 2 3"), None);
-        assert_eq!(cpu_ticks(""), None);
-    }
-
-    #[test]
-    fn fields_are_found_by_name() {
-        let status = "Name:\tx\nVmHWM:\t  900 kB\nVmRSS:\t  512 kB\n";
-        assert_eq!(field_value(status, "VmRSS:"), Some(512));
-        assert_eq!(
-            field_value("rchar: 1\nwrite_bytes: 4096\n", "write_bytes:"),
-            Some(4096)
-        );
-        assert_eq!(field_value(status, "VmSwap:"), None);
-    }
 
     #[test]
     fn since_subtracts_everything_except_memory() {

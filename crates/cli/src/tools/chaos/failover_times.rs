@@ -7,13 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pontoon_client::{Client, Options};
+use pontoon_client::Options;
 use pontoon_proto::status::cluster::{ClusterSnapshot, Failover};
 use pontoon_proto::status::event::{Id, Record};
 use pontoon_proto::status::failover::analyze;
-use serde::de::DeserializeOwned;
 
 use super::members::Member;
+use crate::tools::status::StatusClient;
 
 /// Under load, a single response can be delayed for longer than a whole failover takes.
 const CLOCK_SAMPLES: usize = 8;
@@ -56,28 +56,21 @@ impl FailoverTimes {
 
 /// A member's state, and its own records with their times on the local clock.
 async fn read_journal(member: &Member, options: &Options) -> Option<(ClusterSnapshot, Vec<(Id, Record)>)> {
-    let client = Client::with(std::slice::from_ref(&member.url), options.clone())
-        .map(Client::fail_fast)
-        .ok()?;
+    let client = StatusClient::connect(options, &member.url).await.ok()?;
     let mut state = ClusterSnapshot::default();
     let mut behind_ms = i64::MAX;
     for _ in 0..CLOCK_SAMPLES {
-        state = get_json(&client, "/ui/state").await?;
+        state = client.state().await.ok()?;
         // Latency only ever raises the estimate.
         behind_ms = behind_ms.min(milliseconds(SystemTime::now()) as i64 - state.now as i64);
     }
-    let mut journal: BTreeMap<Id, Vec<Record>> = get_json(&client, "/ui/journal").await?;
+    let mut journal: BTreeMap<Id, Vec<Record>> = client.journal().await.ok()?;
     let id = Id(member.id);
     let records = journal.remove(&id)?.into_iter().map(|record| {
         let at = record.at.saturating_add_signed(behind_ms);
         (id, Record { at, ..record })
     });
     Some((state, records.collect()))
-}
-
-async fn get_json<T: DeserializeOwned>(client: &Client, path: &str) -> Option<T> {
-    let page = client.look(path).await.ok()?.all().await.ok()?;
-    serde_json::from_slice(&page).ok()
 }
 
 fn milliseconds(time: SystemTime) -> u64 {

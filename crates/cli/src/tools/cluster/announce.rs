@@ -7,8 +7,7 @@ use std::process::ExitStatus;
 use std::time::Duration;
 
 use futures::future::join_all;
-use pontoon_client::Client;
-use pontoon_proto::status::cluster::ClusterSnapshot;
+use pontoon_client::Options;
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
@@ -16,12 +15,12 @@ use super::local_cluster::LocalCluster;
 use super::member::{Member, ProcessState};
 use crate::terminal::output::error_line;
 use crate::terminal::shell_quote::shell_quote;
+use crate::tools::status;
 
 const LOG_TAIL_LINES: usize = 10;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A member waits one second for the status of a paused peer.
-const STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How to use the cluster.
 pub fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
@@ -145,13 +144,8 @@ async fn await_leader<'a>(members: &[&'a Member]) -> &'a Member {
     }
 }
 
-/// Uses `/ui/state`, which needs no login.
 async fn is_serving_leader(member: &Member) -> Option<bool> {
-    let client = Client::new(&[member.client_url()], STATE_TIMEOUT, STATE_TIMEOUT)
-        .map(Client::fail_fast)
-        .ok()?;
-    let json = client.look("/ui/state").await.ok()?.all().await.ok()?;
-    let state: ClusterSnapshot = serde_json::from_slice(&json).ok()?;
+    let state = status::state_at(&Options::default(), &member.client_url()).await?;
     let here = state.here()?;
     Some(state.health.spare.is_some() && here.running()?.leader == Some(here.id))
 }

@@ -13,10 +13,11 @@ use pontoon_proto::status::cluster::{ClusterSnapshot, MemberSnapshot, Verbatim};
 use pontoon_proto::status::event::Id;
 use pontoon_proto::status::member::MemberStatus;
 
-use super::probe::{MemberMetrics, Probe, fetch_json};
+use super::probe::{MemberMetrics, Probe};
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::tools::events::journal::{Journal, headline};
+use crate::tools::status;
 
 #[derive(Default)]
 pub struct ClusterView {
@@ -58,7 +59,7 @@ impl ClusterView {
             // The login before the request does need a quorum.
             Err(_) => {
                 let endpoints = context.client.endpoints().iter();
-                let states = join_all(endpoints.map(|url| fetch_json(context, url, "/ui/state"))).await;
+                let states = join_all(endpoints.map(|url| status::state_at(&context.options, url))).await;
                 let state: ClusterSnapshot = states.into_iter().flatten().next()?;
                 (state.members, None)
             }

@@ -1,25 +1,18 @@
 //! Queries the member at one URL: its status, a linearizable read, its metrics and its reports.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use http::Request;
-use http_body_util::BodyExt;
 use pontoon_client::ClientError;
 use pontoon_proto::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use pontoon_proto::pb::etcdserverpb::{StatusRequest, StatusResponse};
 use pontoon_proto::status::cluster::{ClusterSnapshot, MemberSnapshot};
 use pontoon_proto::status::event::Id;
-use serde::de::DeserializeOwned;
-use tower::ServiceExt;
 
 use crate::terminal::context::Context;
 use crate::terminal::error::CommandError;
 use crate::terminal::health::check_read;
 use crate::tools::events::journal::Records;
-use crate::tools::metrics;
-
-const FETCH_TIMEOUT: Duration = Duration::from_secs(3);
-const MAX_FETCHED_BYTES: usize = 16 << 20;
+use crate::tools::status::{Metrics, StatusClient};
 
 pub struct Probe {
     pub url: String,
@@ -46,6 +39,18 @@ pub struct MemberMetrics {
     pub open_files: Option<(u64, u64)>,
     /// The 99th percentile of fsync times of the log.
     pub fsync_p99_s: Option<f64>,
+}
+
+impl MemberMetrics {
+    fn of(metrics: &Metrics) -> MemberMetrics {
+        let count = |name| metrics.value(name).map(|value| value as u64);
+        MemberMetrics {
+            clock_ahead_s: metrics.date.map(clock_difference_s),
+            version: metrics.label("pontoon_version", "version"),
+            open_files: count("process_open_fds").zip(count("process_max_fds")),
+            fsync_p99_s: metrics.quantile("etcd_disk_wal_fsync_duration_seconds", 0.99),
+        }
+    }
 }
 
 impl Probe {
@@ -86,18 +91,16 @@ impl Probe {
         }
     }
 
-    /// The reports need no login, so a member without a quorum serves them even with authentication.
     pub async fn fetch_reports(&mut self, context: &Context) {
         if !self.responds {
             return;
         }
-        let (metrics, state, journal) = tokio::join!(
-            fetch_metrics(context, &self.url),
-            fetch_json(context, &self.url, "/ui/state"),
-            fetch_json(context, &self.url, "/ui/journal"),
-        );
-        self.metrics = metrics.unwrap_or_default();
-        self.state = state;
+        let Ok(client) = StatusClient::connect(&context.options, &self.url).await else {
+            return;
+        };
+        let (metrics, state, journal) = tokio::join!(client.metrics(), client.state(), client.journal());
+        self.metrics = metrics.as_ref().map(MemberMetrics::of).unwrap_or_default();
+        self.state = state.ok();
         self.journal = journal.unwrap_or_default();
     }
 
@@ -112,11 +115,6 @@ impl Probe {
     pub fn cluster_id(&self) -> Option<u64> {
         Some(self.status.as_ref().ok()?.header?.cluster_id)
     }
-}
-
-pub async fn fetch_json<T: DeserializeOwned>(context: &Context, url: &str, path: &str) -> Option<T> {
-    let (_, text) = fetch(context, url, path).await?;
-    serde_json::from_str(&text).ok()
 }
 
 /// Unlike `CommandError::from`, this does not attribute a member's invalid URL to `--endpoints`.
@@ -139,32 +137,6 @@ async fn check_responds(context: &Context, url: &str) -> Result<(), ClientError>
     })
 }
 
-/// Without TLS, etcd serves `/metrics` only over HTTP/1, so this returns None.
-async fn fetch_metrics(context: &Context, url: &str) -> Option<MemberMetrics> {
-    let (date, text) = fetch(context, url, "/metrics").await?;
-    let count = |name| metrics::value(&text, name).map(|value| value as u64);
-    Some(MemberMetrics {
-        clock_ahead_s: date.map(clock_difference_s),
-        version: label_value(&text, "pontoon_version{version=\""),
-        open_files: count("process_open_fds").zip(count("process_max_fds")),
-        fsync_p99_s: quantile(&text, "etcd_disk_wal_fsync_duration_seconds", 0.99),
-    })
-}
-
-async fn fetch(context: &Context, url: &str, path: &str) -> Option<(Option<SystemTime>, String)> {
-    let channel = context.options.connect(url, Some(FETCH_TIMEOUT)).await.ok()?;
-    let request = Request::get(path).body(tonic::body::Body::empty()).ok()?;
-    let response = channel.oneshot(request).await.ok()?;
-    if !response.status().is_success() {
-        return None;
-    }
-    let date = response.headers().get(http::header::DATE);
-    let date = date.and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-    let body = http_body_util::Limited::new(response.into_body(), MAX_FETCHED_BYTES);
-    let bytes = body.collect().await.ok()?.to_bytes();
-    Some((date, String::from_utf8(bytes.to_vec()).ok()?))
-}
-
 /// In whole seconds, the resolution of the `Date` header.
 fn clock_difference_s(date: SystemTime) -> i64 {
     let seconds = |time: SystemTime| {
@@ -172,45 +144,4 @@ fn clock_difference_s(date: SystemTime) -> i64 {
         since.map_or(0, |since| since.as_secs() as i64)
     };
     seconds(date) - seconds(SystemTime::now())
-}
-
-fn label_value(metrics: &str, prefix: &str) -> Option<String> {
-    let rest = metrics.lines().find_map(|line| line.strip_prefix(prefix))?;
-    Some(rest.split('"').next()?.to_string())
-}
-
-/// The upper bound of the histogram's bucket that contains this quantile. None if the histogram is empty.
-fn quantile(metrics: &str, name: &str, quantile: f64) -> Option<f64> {
-    let bucket = |line: &str| {
-        let rest = line.strip_prefix(name)?.strip_prefix("_bucket{le=\"")?;
-        let (bound, count) = rest.split_once("\"} ")?;
-        Some((bound.parse::<f64>().ok()?, count.parse::<f64>().ok()?))
-    };
-    let buckets: Vec<(f64, f64)> = metrics.lines().filter_map(bucket).collect();
-    let (_, all) = *buckets.last()?;
-    let (bound, _) = buckets.iter().find(|(_, count)| *count >= quantile * all)?;
-    (all > 0.0).then_some(*bound)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const METRICS: &str = "# TYPE a histogram\na_bucket{le=\"0.001\"} 50\na_bucket{le=\"0.016\"} 99\n\
-                        a_bucket{le=\"+Inf\"} 100\nprocess_open_fds 12\nprocess_max_fds 1024\n\
-                        pontoon_version{version=\"0.1.0\"} 1\nb_bucket{le=\"+Inf\"} 0\n";
-
-    #[test]
-    fn metrics_are_parsed() {
-        assert_eq!(quantile(METRICS, "a", 0.99), Some(0.016));
-        assert_eq!(quantile(METRICS, "a", 0.5), Some(0.001));
-        assert_eq!(quantile(METRICS, "a", 0.999), Some(f64::INFINITY));
-        assert_eq!(quantile(METRICS, "b", 0.99), None);
-        assert_eq!(quantile(METRICS, "c", 0.99), None);
-        assert_eq!(metrics::value(METRICS, "process_max_fds"), Some(1024.0));
-        assert_eq!(
-            label_value(METRICS, "pontoon_version{version=\"").as_deref(),
-            Some("0.1.0")
-        );
-    }
 }

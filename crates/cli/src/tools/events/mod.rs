@@ -10,7 +10,6 @@ pub mod journal;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use pontoon_client::Messages;
 use pontoon_proto::status::cluster::ClusterSnapshot;
 
 use self::incident_file::IncidentWriter;
@@ -20,6 +19,7 @@ use crate::terminal::error::CommandError;
 use crate::terminal::format::OutputFormat;
 use crate::terminal::output;
 use crate::terminal::shown::shown;
+use crate::tools::status::{Update, Updates};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -88,32 +88,32 @@ async fn print_from_members(
     printer: &mut EventPrinter,
 ) -> Result<(), CommandError> {
     // The first connection must succeed. Later ones are retried until they do.
-    let mut messages = Messages::of(context.client.look("/ui/events?all").await?);
+    let mut updates = Updates::open_with_all_records(&context.client).await?;
     printer.file = match args.save.as_deref() {
         None | Some("") => None,
         Some(path) => Some(IncidentWriter::create(path)?),
     };
     if !args.follow {
         for _ in 1..context.client.endpoints().len() {
-            if print_past_events(&mut messages, printer).await? {
+            if print_past_events(&mut updates, printer).await? {
                 return Ok(());
             }
-            messages = Messages::of(context.client.look("/ui/events?all").await?);
+            updates = Updates::open_with_all_records(&context.client).await?;
         }
         let closed = || CommandError::other("the member closed the stream before it sent any event");
-        return print_past_events(&mut messages, printer)
+        return print_past_events(&mut updates, printer)
             .await?
             .then_some(())
             .ok_or_else(closed);
     }
     loop {
-        while let Ok(Some((kind, data))) = messages.next().await {
-            printer.handle_message(&kind, &data)?;
+        while let Some(update) = updates.next().await {
+            printer.handle(update?)?;
         }
         context.client.leave_endpoint();
-        messages = loop {
-            match context.client.look("/ui/events?all").await {
-                Ok(pages) => break Messages::of(pages),
+        updates = loop {
+            match Updates::open_with_all_records(&context.client).await {
+                Ok(updates) => break updates,
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         };
@@ -121,14 +121,11 @@ async fn print_from_members(
 }
 
 /// Prints the first `journal` message, which has all past events. Returns false if the stream ends first.
-async fn print_past_events(
-    messages: &mut Messages,
-    printer: &mut EventPrinter,
-) -> Result<bool, CommandError> {
+async fn print_past_events(updates: &mut Updates, printer: &mut EventPrinter) -> Result<bool, CommandError> {
     while !printer.has_begun
-        && let Ok(Some((kind, data))) = messages.next().await
+        && let Some(update) = updates.next().await
     {
-        printer.handle_message(&kind, &data)?;
+        printer.handle(update?)?;
     }
     Ok(printer.has_begun)
 }
@@ -146,19 +143,17 @@ struct EventPrinter {
 }
 
 impl EventPrinter {
-    fn handle_message(&mut self, kind: &str, data: &[u8]) -> Result<(), CommandError> {
-        let invalid = |error| CommandError::other(format!("invalid response from the member: {error}"));
-        match (kind, &mut self.file) {
-            ("hello", Some(file)) => file.set_source(serde_json::from_slice(data).map_err(invalid)?),
-            ("members", file) => {
-                self.state = serde_json::from_slice(data).map_err(invalid)?;
+    fn handle(&mut self, update: Update) -> Result<(), CommandError> {
+        match (update, &mut self.file) {
+            (Update::Hello(source), Some(file)) => file.set_source(source),
+            (Update::Members(state), file) => {
+                self.state = *state;
                 self.journal.set_member_names(&self.state);
                 if let Some(file) = file {
                     file.write_state(&self.state)?;
                 }
             }
-            ("journal", _) => {
-                let records = serde_json::from_slice(data).map_err(invalid)?;
+            (Update::Journal(records), _) => {
                 let events = self.journal.new_events(&records);
                 if !std::mem::replace(&mut self.has_begun, true) {
                     self.begin(&self.state, &events)?;

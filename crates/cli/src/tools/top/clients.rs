@@ -8,9 +8,11 @@ use futures::{Stream, stream};
 use pontoon_client::Client;
 use pontoon_proto::error::Error;
 use pontoon_proto::pb::pontoon::client::{CallCount, ClientActivity, ClientsRequest, ClientsResponse};
+use ratatui::style::Style;
+use ratatui::text::Line;
 use serde_json::{Value, json};
 
-use super::text::{DIM, RED, YELLOW, length, line, span};
+use super::text::{DIM, PLAIN, RED, YELLOW, columns, line};
 use crate::terminal::error::CommandError;
 use crate::terminal::format::Printable;
 use crate::terminal::shown::shown;
@@ -57,10 +59,10 @@ pub fn updates(client: Arc<Client>) -> impl Stream<Item = Clients> {
 }
 
 /// A line of text, and its style on the screen.
-type Styled = (&'static str, String);
+type Styled = (Style, String);
 
 /// At most `height` lines. The lightest clients are left out first.
-pub fn draw(clients: &Clients, height: usize, width: usize) -> Vec<String> {
+pub fn draw(clients: &Clients, height: usize, width: usize) -> Vec<Line<'static>> {
     let lines = match clients {
         Ok(response) => {
             let hot_keys = hot_key_lines(response, SCREEN_HOT_KEYS.min(height / 4), width);
@@ -70,10 +72,7 @@ pub fn draw(clients: &Clients, height: usize, width: usize) -> Vec<String> {
         }
         Err(error) => vec![(DIM, format!("cannot list the clients: {error}"))],
     };
-    lines
-        .into_iter()
-        .map(|(style, text)| line(&[span(style, text)], width))
-        .collect()
+    lines.into_iter().map(|(style, text)| line(style, text)).collect()
 }
 
 /// Everything, for a pipe or a file.
@@ -96,7 +95,7 @@ fn client_lines(response: &ClientsResponse, width: usize) -> Vec<Styled> {
     let mut table = align(&rows, width).into_iter();
     lines.extend(table.next().map(|title| (DIM, title)));
     for (client, row) in response.clients.iter().zip(table) {
-        lines.push(("", row));
+        lines.push((PLAIN, row));
         // Keys come before methods, because a narrow screen truncates the line.
         let calls = [("keys", &client.keys), ("methods", &client.methods)];
         let calls = Vec::from_iter(
@@ -142,21 +141,22 @@ fn hot_key_lines(response: &ClientsResponse, count: usize, width: usize) -> Vec<
     if rows.len() == 1 {
         return Vec::new();
     }
-    let styles = std::iter::once(DIM).chain(std::iter::repeat(""));
+    let styles = std::iter::once(DIM).chain(std::iter::repeat(PLAIN));
     styles.zip(align(&rows, width)).collect()
 }
 
 /// Aligns each name to the left, and as many of its cells as fit to the right.
 fn align<const N: usize>(rows: &[(String, [String; N])], width: usize) -> Vec<String> {
-    let name_width = rows.iter().map(|(name, _)| length(name)).max().unwrap_or(0);
-    let mut texts = Vec::from_iter(rows.iter().map(|(name, _)| format!("{name:name_width$}")));
+    let name_width = rows.iter().map(|(name, _)| columns(name)).max().unwrap_or(0);
+    let pad = |name: &String| name.clone() + &" ".repeat(name_width - columns(name));
+    let mut texts = Vec::from_iter(rows.iter().map(|(name, _)| pad(name)));
     for column in 0..N {
         let cell_width = 2 + rows
             .iter()
             .map(|(_, cells)| cells[column].len())
             .max()
             .unwrap_or(0);
-        if length(&texts[0]) + cell_width > width {
+        if columns(&texts[0]) + cell_width > width {
             break;
         }
         for (text, (_, cells)) in texts.iter_mut().zip(rows) {

@@ -8,8 +8,12 @@ use pontoon_proto::status::cluster::MemberSnapshot;
 use pontoon_proto::status::event::{Id, Role};
 use pontoon_proto::status::member::MemberStatus;
 use pontoon_proto::status::time_of_day;
+use ratatui::layout::Constraint;
+use ratatui::style::{Color, Style};
+use ratatui::text::Line;
+use ratatui::widgets::{self, Table};
 
-use super::text::{BOLD, DIM, RED, REVERSED, Span, length, line, span};
+use super::text::{BOLD, DIM, PLAIN, RED, line};
 
 /// Colors of terms, from the terminal's palette of 256. Successive terms look different.
 const TERMS: [u8; 6] = [75, 173, 113, 140, 179, 80];
@@ -126,35 +130,33 @@ fn or_unknown(text: &str) -> String {
     if text.is_empty() { UNKNOWN } else { text }.to_string()
 }
 
-/// The table as lines for the screen. `selected` is the index of the highlighted member.
-pub fn draw(rows: &[Row], selected: Option<usize>, width: usize) -> Vec<String> {
+/// `selected` is the index of the highlighted member.
+pub fn table(rows: &[Row], selected: Option<usize>, width: usize) -> Table<'static> {
     let logs = rows.iter().filter_map(|row| row.log);
     let head = logs.map(|log| log.last).max().unwrap_or(0);
+    let cell = |row: &Row, column: &Column| {
+        let style = row.style(column.heading == "role");
+        column.align(line(style, (column.cell)(row, head)))
+    };
     let widths = COLUMNS.map(|column| {
-        let cells = rows.iter().map(|row| length(&(column.cell)(row, head)));
-        cells.max().unwrap_or(0).max(length(column.heading))
+        let cells = rows.iter().map(|row| cell(row, &column).width());
+        cells.fold(column.heading.len(), usize::max)
     });
-    let shown = visible_columns(&widths, width);
-    let headings = shown
-        .iter()
-        .map(|at| pad(COLUMNS[*at].heading, &COLUMNS[*at], widths[*at]));
-    let headings: Vec<Span> = headings.map(|heading| span(DIM, heading)).collect();
-    let mut lines = vec![line(&headings, width)];
-    for (at, row) in rows.iter().enumerate() {
-        let is_selected = selected == Some(at);
-        let cells = shown.iter().map(|at| {
-            let column = &COLUMNS[*at];
-            let cell = pad(&(column.cell)(row, head), column, widths[*at]);
-            let style = row.style(column.heading == "role");
-            if is_selected {
-                span(format!("{style}{REVERSED}"), cell)
-            } else {
-                span(style, cell)
-            }
-        });
-        lines.push(line(&cells.collect::<Vec<_>>(), width));
-    }
-    lines
+    let visible = visible_columns(&widths, width);
+    let columns = || visible.iter().map(|at| &COLUMNS[*at]);
+    let body = rows.iter().enumerate().map(|(at, row)| {
+        let style = if selected == Some(at) {
+            PLAIN.reversed()
+        } else {
+            PLAIN
+        };
+        widgets::Row::new(columns().map(|column| cell(row, column))).style(style)
+    });
+    let headings = columns().map(|column| column.align(line(DIM, column.heading)));
+    let widths = visible.iter().map(|at| Constraint::Length(widths[*at] as u16));
+    Table::new(body, widths)
+        .header(widgets::Row::new(headings))
+        .column_spacing(GAP as u16)
 }
 
 /// The columns that fit. While the table is too wide, those with the highest priority number are dropped.
@@ -170,11 +172,13 @@ fn visible_columns(widths: &[usize], width: usize) -> Vec<usize> {
     shown
 }
 
-fn pad(text: &str, column: &Column, width: usize) -> String {
-    if column.is_number {
-        format!("{text:>width$}{:GAP$}", "")
-    } else {
-        format!("{text:<width$}{:GAP$}", "")
+impl Column {
+    fn align(&self, cell: Line<'static>) -> Line<'static> {
+        if self.is_number {
+            cell.right_aligned()
+        } else {
+            cell
+        }
     }
 }
 
@@ -283,15 +287,15 @@ impl Row {
     }
 
     /// Cells have the color of the member's term.
-    fn style(&self, is_role: bool) -> String {
-        if !self.alive {
-            return if is_role { RED } else { DIM }.to_string();
+    fn style(&self, is_role: bool) -> Style {
+        if is_role && (!self.alive || !self.problems.is_empty()) {
+            return RED;
         }
-        if is_role && !self.problems.is_empty() {
-            return RED.to_string();
+        if !self.alive {
+            return DIM;
         }
         let term = self.log.map_or(0, |log| log.term) as usize;
-        let weight = if self.is_leader { BOLD } else { "" };
-        format!("{weight}\x1b[38;5;{}m", TERMS[term % TERMS.len()])
+        let weight = if self.is_leader { BOLD } else { PLAIN };
+        weight.fg(Color::Indexed(TERMS[term % TERMS.len()]))
     }
 }

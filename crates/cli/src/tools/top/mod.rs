@@ -5,27 +5,28 @@
 //! only the other one has a quorum.
 
 mod clients;
-pub mod keys;
-pub mod member_table;
-pub mod screen;
-pub mod text;
+mod member_table;
+mod screen;
+mod terminal;
+mod text;
 mod vantage;
 
-use std::io::{IsTerminal, Write};
+use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::{Fuse, FusedFuture};
 use futures::{FutureExt, StreamExt};
-use pontoon_client::{Client, Messages};
+use pontoon_client::Client;
 use pontoon_proto::status::cluster::ClusterSnapshot;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use self::keys::{Key, RawTerminal};
 use self::screen::View;
+use self::terminal::{Key, Terminal};
 use super::cluster::control_client::ControlClient;
 use super::events::journal::{Journal, JournalEvent, headline};
+use super::status::{Update, Updates};
 use crate::terminal::context::Context;
 use crate::terminal::error::{CommandError, Exit};
 use crate::terminal::format::OutputFormat;
@@ -73,19 +74,19 @@ pub async fn run(context: &Context, args: Args) -> Result<(), CommandError> {
         ),
     };
     // The first connection must succeed. Later ones are retried until they do.
-    let stream = context.client.look("/ui/events").await?;
-    let (_raw_terminal, mut pressed) =
-        RawTerminal::start().map_err(|error| CommandError::new(Exit::Io, error.to_string()))?;
+    let updates = Updates::open(&context.client).await?;
+    let (terminal, mut pressed) = Terminal::start().map_err(cannot_draw)?;
     let mut top = Top {
         context,
         client: context.client.clone(),
         control,
+        terminal,
         state: ClusterSnapshot::default(),
         journal: Journal::default(),
         view: View::default(),
         events: Vec::new(),
     };
-    top.run(Messages::of(stream), &mut pressed).await
+    top.run(updates, &mut pressed).await
 }
 
 struct Top<'a> {
@@ -93,6 +94,7 @@ struct Top<'a> {
     /// The client of the member that is shown.
     client: Arc<Client>,
     control: Option<ControlClient>,
+    terminal: Terminal,
     /// The last `members` message.
     state: ClusterSnapshot,
     journal: Journal,
@@ -101,10 +103,10 @@ struct Top<'a> {
 }
 
 impl Top<'_> {
-    /// Handles messages and keys until q is pressed.
+    /// Handles updates and keys until q is pressed.
     async fn run(
         &mut self,
-        mut messages: Messages,
+        mut updates: Updates,
         pressed: &mut mpsc::Receiver<Key>,
     ) -> Result<(), CommandError> {
         let mut clients = Box::pin(clients::updates(self.client.clone()));
@@ -114,11 +116,13 @@ impl Top<'_> {
             let patience = STREAM_TIMEOUT.saturating_sub(received_at.elapsed());
             tokio::select! {
                 clients = clients.next() => self.view.clients = clients,
-                message = tokio::time::timeout(patience, messages.next()) => match message {
-                    Ok(Ok(Some((kind, data)))) => {
+                update = tokio::time::timeout(patience, updates.next()) => match update {
+                    Ok(Some(update)) => {
                         received_at = Instant::now();
-                        self.handle_message(&kind, &data);
-                        if kind == "members" && self.state.health.spare.is_none() && search.is_terminated() {
+                        let has_members = matches!(update, Ok(Update::Members(_)));
+                        // The screen keeps its content if one update is invalid.
+                        self.handle_update(update.unwrap_or(Update::Other));
+                        if has_members && self.state.health.spare.is_none() && search.is_terminated() {
                             search.set(vantage::with_quorum(self.context, self.state.clone()).fuse());
                         }
                     }
@@ -130,13 +134,13 @@ impl Top<'_> {
                         self.view.notice = "connection lost: trying another member".to_string();
                         self.draw()?;
                         let Some(next) = self.next_member(pressed).await else { return Ok(()) };
-                        messages = next;
+                        updates = next;
                         clients.set(clients::updates(self.client.clone()));
                         received_at = Instant::now();
                     }
                 },
                 found = &mut search => if let Some((client, next)) = found.filter(|_| self.state.health.spare.is_none()) {
-                    (self.client, messages) = (client, next);
+                    (self.client, updates) = (client, next);
                     clients.set(clients::updates(self.client.clone()));
                 },
                 key = pressed.recv() => {
@@ -149,15 +153,15 @@ impl Top<'_> {
     }
 
     /// Connects to the next member that responds. None if q is pressed before that.
-    async fn next_member(&mut self, pressed: &mut mpsc::Receiver<Key>) -> Option<Messages> {
+    async fn next_member(&mut self, pressed: &mut mpsc::Receiver<Key>) -> Option<Updates> {
         let mut last_attempt = Instant::now();
         loop {
             tokio::select! {
                 found = vantage::any(self.context, &self.state) => match found {
-                    Ok((client, messages)) => {
+                    Ok((client, updates)) => {
                         self.client = client;
                         self.view.notice.clear();
-                        return Some(messages);
+                        return Some(updates);
                     }
                     Err(error) => {
                         self.view.mark_unreachable(last_attempt.elapsed());
@@ -174,24 +178,20 @@ impl Top<'_> {
         }
     }
 
-    fn handle_message(&mut self, kind: &str, data: &[u8]) {
-        match kind {
-            "members" => {
-                let Ok(state) = serde_json::from_slice(data) else {
-                    return;
-                };
-                self.state = state;
+    fn handle_update(&mut self, update: Update) {
+        match update {
+            Update::Members(state) => {
+                self.state = *state;
                 self.journal.set_member_names(&self.state);
                 self.view.update_members(&self.state);
             }
-            "journal" => {
-                let records = serde_json::from_slice(data).unwrap_or_default();
+            Update::Journal(records) => {
                 self.events.extend(self.journal.new_events(&records));
                 // The journals of different members arrive with different delays.
                 self.events.sort_by_key(|event| event.record.at);
                 self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
             }
-            _ => {}
+            Update::Hello(_) | Update::Other => {}
         }
         if let Some(summary) = headline(&self.state, &self.events) {
             self.view.last_election = summary;
@@ -214,19 +214,21 @@ impl Top<'_> {
                     Err(error) => format!("{error:#}"),
                 };
             }
-            Key::Quit => {}
+            Key::Resize | Key::Quit => {}
         }
     }
 
-    fn draw(&self) -> Result<(), CommandError> {
-        let (width, height) = keys::size();
-        let screen = self
-            .view
-            .draw(&self.events, self.control.is_some(), width, height);
-        let mut out = std::io::stdout().lock();
-        let drawn = out.write_all(screen.as_bytes()).and_then(|()| out.flush());
-        drawn.map_err(|error| CommandError::new(Exit::Io, format!("cannot write: {error}")))
+    fn draw(&mut self) -> Result<(), CommandError> {
+        let has_control = self.control.is_some();
+        let drawn = self
+            .terminal
+            .draw(|screen| self.view.draw(&self.events, has_control, screen));
+        drawn.map_err(cannot_draw)
     }
+}
+
+fn cannot_draw(error: std::io::Error) -> CommandError {
+    CommandError::new(Exit::Io, format!("cannot draw on the terminal: {error}"))
 }
 
 /// Some keys toggle: p pauses or resumes, s stops or starts.

@@ -7,12 +7,17 @@ use pontoon_proto::status::cluster::ClusterSnapshot;
 use pontoon_proto::status::event::{Event, Role};
 use pontoon_proto::status::health::{Finding, Verdict, assess};
 use pontoon_proto::status::member::reported_problems;
+use ratatui::buffer::Buffer;
+use ratatui::layout::Constraint::{Fill, Length};
+use ratatui::layout::Layout;
+use ratatui::text::Line;
+use ratatui::widgets::Widget;
 use serde_json::json;
 
 use super::super::events::journal::JournalEvent;
 use super::clients::{self, Clients};
 use super::member_table::{self, Row, UNKNOWN};
-use super::text::{BOLD, DIM, GREEN, RED, YELLOW, line, span, wrap};
+use super::text::{BOLD, DIM, GREEN, PLAIN, RED, YELLOW, draw_lines, line, span, wrap};
 
 /// Explanations are aligned with the text of the event.
 const INDENT: usize = 24;
@@ -75,7 +80,6 @@ impl View {
                 row.problems.extend(kind.as_str().map(String::from));
             }
         }
-        // A member of 0.4.0 sends no findings.
         let health = assess(members);
         self.problems = health.problems().cloned().collect();
         self.source = state.here().map(|here| here.name.clone()).unwrap_or_default();
@@ -95,40 +99,45 @@ impl View {
         self.problems.clear();
     }
 
-    /// The screen's content with escape codes.
-    pub fn draw(&self, events: &[JournalEvent], has_control: bool, width: usize, height: usize) -> String {
+    pub fn draw(&self, events: &[JournalEvent], has_control: bool, screen: &mut Buffer) {
+        let width = usize::from(screen.area.width);
         let keys = wrap(self.keys(has_control), "  ", width);
-        let keys = keys.iter().take(KEY_LINES);
-        let mut foot = vec![line(&[span(YELLOW, &self.notice)], width)];
-        foot.extend(keys.map(|keys| line(&[span(DIM, keys)], width)));
-        let mut lines = vec![self.head(width), String::new()];
+        let mut footer = vec![line(YELLOW, &self.notice)];
+        footer.extend(keys.iter().take(KEY_LINES).map(|keys| line(DIM, keys)));
+        let [above, foot] = Layout::vertical([Fill(1), Length(footer.len() as u16)]).areas(screen.area);
+        let [head, rest] = Layout::vertical([Length(2), Fill(1)]).areas(above);
+        let [members, body] = Layout::vertical([Length(1 + self.rows.len() as u16), Fill(1)]).areas(rest);
+
+        draw_lines(&[self.head(width)], head, screen);
         let selected = has_control.then_some(self.selected);
-        lines.extend(member_table::draw(&self.rows, selected, width));
+        member_table::table(&self.rows, selected, width).render(members, screen);
+        draw_lines(&self.body(events, body.height.into(), width), body, screen);
+        draw_lines(&footer, foot, screen);
+    }
+
+    /// The problems, and then as many clients and events as fit.
+    fn body(&self, events: &[JournalEvent], height: usize, width: usize) -> Vec<Line<'static>> {
         let problems = self.problems.iter().map(|problem| match problem.verdict {
             Verdict::Fail => (RED, problem.found.as_str()),
             _ => (YELLOW, problem.found.as_str()),
         });
         let advice = (!self.problems.is_empty()).then_some((DIM, "For the next steps, run pontoon doctor."));
+        let mut lines = Vec::new();
         for (style, text) in problems
             .chain(advice)
             .chain([(BOLD, self.last_election.as_str())])
         {
             let parts = wrap(text.split_whitespace(), " ", width);
-            lines.extend(parts.iter().map(|part| line(&[span(style, part)], width)));
+            lines.extend(parts.iter().map(|part| line(style, part)));
         }
-        lines.push(String::new());
-        let above = height.saturating_sub(foot.len());
+        lines.push(Line::default());
         if let Some(clients) = &self.clients {
-            let room = above.saturating_sub(lines.len()) * 2 / 3;
+            let room = height.saturating_sub(lines.len()) * 2 / 3;
             lines.extend(clients::draw(clients, room, width));
-            lines.push(String::new());
+            lines.push(Line::default());
         }
-        lines.extend(self.events(events, above.saturating_sub(lines.len()), width));
-        lines.resize(above, String::new());
-        lines.extend(foot);
-        lines.truncate(height);
-        // Overwriting the old screen line by line avoids flicker.
-        format!("\x1b[H{}\x1b[J", lines.join("\x1b[K\r\n"))
+        lines.extend(self.events(events, height.saturating_sub(lines.len()), width));
+        lines
     }
 
     /// The keys that apply to the selected member in its present state.
@@ -147,7 +156,7 @@ impl View {
     }
 
     /// The headline. Parts that do not fit are omitted, the least important first.
-    fn head(&self, width: usize) -> String {
+    fn head(&self, width: usize) -> Line<'static> {
         let leader = self.rows.iter().find(|row| row.is_leader);
         let alive = self.rows.iter().filter(|row| row.alive);
         let term = alive.filter_map(|row| row.log).map(|log| log.term).max();
@@ -155,13 +164,13 @@ impl View {
         let committed = logs.map(|log| log.committed).max().unwrap_or(0);
         let rate: f64 = self.rows.iter().map(|row| row.rate).sum();
         let parts = [
-            span("", "Pontoon  leader "),
+            span(PLAIN, "Pontoon  leader "),
             match leader {
                 Some(row) => span(BOLD, &row.name),
-                None => span(format!("{BOLD}{RED}"), "none"),
+                None => span(RED.bold(), "none"),
             },
             span(
-                "",
+                PLAIN,
                 format!(
                     "  term {}",
                     term.map_or(UNKNOWN.to_string(), |term| term.to_string())
@@ -169,53 +178,53 @@ impl View {
             ),
             match &self.spare {
                 Some(None) => span(RED, "  no quorum"),
-                Some(Some(spare)) => span("", format!("  fault tolerance {spare}")),
-                None => span("", ""),
+                Some(Some(spare)) => span(PLAIN, format!("  fault tolerance {spare}")),
+                None => span(PLAIN, ""),
             },
             span(DIM, format!("  via {}", self.source)),
-            span("", format!("  {rate:.0} req/s")),
-            span("", format!("  committed {committed}")),
+            span(PLAIN, format!("  {rate:.0} req/s")),
+            span(PLAIN, format!("  committed {committed}")),
         ];
         let mut end = 0;
         let fits = parts.iter().take_while(|part| {
-            end += part.length();
+            end += part.width();
             end <= width
         });
         let fits = fits.count().max(2);
-        line(&parts[..fits], width)
+        parts.into_iter().take(fits).collect()
     }
 
     /// The latest events that fit, newest first.
-    fn events(&self, events: &[JournalEvent], room: usize, width: usize) -> Vec<String> {
+    fn events(&self, events: &[JournalEvent], room: usize, width: usize) -> Vec<Line<'static>> {
         let indent = INDENT.min(width / 4);
         let mut lines = Vec::new();
         for event in events.iter().rev() {
             let color = match &event.record.event {
                 Event::LeaderElected { .. } | Event::ProblemCleared(_) | Event::Available {} => GREEN,
                 event if event.is_warning() => RED,
-                _ => "",
+                _ => PLAIN,
             };
-            lines.push(line(&[span(color, event.line())], width));
+            lines.push(line(color, event.line()));
             if self.explain {
                 let explain = &event.record.explain;
                 let sentence = wrap(explain.split(' '), " ", width.saturating_sub(indent));
                 lines.extend(
                     sentence
                         .iter()
-                        .map(|part| line(&[span(DIM, format!("{:indent$}{part}", ""))], width)),
+                        .map(|part| line(DIM, format!("{:indent$}{part}", ""))),
                 );
             }
             if lines.len() >= room {
                 break;
             }
         }
-        lines.truncate(room);
         lines
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use ratatui::layout::Rect;
     use serde_json::Value;
 
     use super::*;
@@ -248,18 +257,20 @@ mod tests {
     }
 
     /// The screen without its colors.
-    fn plain(screen: &str) -> Vec<String> {
-        let mut text = String::new();
-        let mut parts = screen.split('\x1b');
-        text.push_str(parts.next().unwrap_or_default());
-        for part in parts {
-            let end = part
-                .find(|c: char| c.is_ascii_alphabetic())
-                .map_or(part.len(), |at| at + 1);
-            text.push_str(&part[end..]);
-        }
-        text.split("\r\n")
-            .map(|line| line.trim_end().to_string())
+    fn plain(
+        view: &View,
+        events: &[JournalEvent],
+        has_control: bool,
+        width: u16,
+        height: u16,
+    ) -> Vec<String> {
+        let mut screen = Buffer::empty(Rect::new(0, 0, width, height));
+        view.draw(events, has_control, &mut screen);
+        let text = |row: Rect| String::from_iter(row.positions().map(|at| screen[at].symbol()));
+        screen
+            .area
+            .rows()
+            .map(|row| text(row).trim_end().to_string())
             .collect()
     }
 
@@ -274,8 +285,7 @@ mod tests {
         view.select(1);
         let events = [event("a became leader in term 7", "Why.")];
         view.explain = true;
-        let screen = plain(&view.draw(&events, true, 110, 17));
-        assert_eq!(screen.len(), 17, "{screen:#?}");
+        let screen = plain(&view, &events, true, 110, 17);
         assert_eq!(
             screen[0],
             "Pontoon  leader a  term 7  fault tolerance 0  via b  0 req/s  committed 11"
@@ -302,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_fit_and_less_important_columns_are_dropped() {
+    fn less_important_columns_are_dropped_first() {
         let mut view = view_of(&[member("a", "leader", 20), member("b", "follower", 0)]);
         view.explain = true;
         let events = [event(&"word ".repeat(40), &"word ".repeat(40))];
@@ -315,13 +325,8 @@ mod tests {
             (60, "member role term log behind req/s answered"),
             (44, "member role term log answered"),
             (30, "member role term"),
-            (12, "member rol…"),
         ] {
-            let screen = plain(&view.draw(&events, true, width, 20));
-            assert_eq!(screen.len(), 20, "{width}");
-            for line in &screen {
-                assert!(line.chars().count() <= width, "{width}: {line}");
-            }
+            let screen = plain(&view, &events, true, width, 20);
             let shown: Vec<&str> = screen[2].split_whitespace().collect();
             assert_eq!(shown.join(" "), headings, "{width}");
             assert!(
@@ -332,11 +337,23 @@ mod tests {
     }
 
     #[test]
+    fn smallest_screens_have_the_start_of_the_headline() {
+        let view = view_of(&[member("a", "leader", 20), member("b", "follower", 0)]);
+        for (width, height) in (0..12).flat_map(|width| (0..12).map(move |height| (width, height))) {
+            let screen = plain(&view, &[event("event", "")], true, width, height);
+            assert!(
+                width < 2 || height < 6 || screen[0].starts_with('P'),
+                "{screen:#?}"
+            );
+        }
+    }
+
+    #[test]
     fn unknown_values_are_shown_as_unknown() {
         let mut view = View::default();
         let silent = [json!({"id": "c", "name": "c", "here": false, "age_ms": null, "figures": null})];
         update(&mut view, 1000, &silent);
-        let screen = plain(&view.draw(&[], true, 80, 10));
+        let screen = plain(&view, &[], true, 80, 10);
         let cells: Vec<&str> = screen[3].split_whitespace().collect();
         assert_eq!(cells.join(" "), "c ✕ no answer – – – – – – never");
         assert!(
@@ -347,7 +364,7 @@ mod tests {
         // Data from one member is kept when another one has none.
         update(&mut view, 2000, &[member("c", "follower", 0)]);
         update(&mut view, 4500, &silent);
-        let screen = plain(&view.draw(&[], true, 80, 10));
+        let screen = plain(&view, &[], true, 80, 10);
         let cells: Vec<&str> = screen[3].split_whitespace().collect();
         assert_eq!(cells.join(" "), "c ✕ no answer 7 12 11 10 0 – 2.5 s ago");
     }
@@ -356,7 +373,7 @@ mod tests {
     fn no_leader_is_shown_if_all_members_are_unreachable() {
         let mut view = view_of(&[member("a", "leader", 20)]);
         view.mark_unreachable(Duration::from_millis(1480));
-        let screen = plain(&view.draw(&[], false, 80, 10));
+        let screen = plain(&view, &[], false, 80, 10);
         assert_eq!(
             screen[0],
             "Pontoon  leader none  term –  via –  0 req/s  committed 11"
@@ -380,7 +397,7 @@ mod tests {
             json!([{"member": "a", "problem": "partitioned", "says": "stale"}]);
         let mut view = view_of(&members);
         view.last_election = "b crashed".to_string();
-        let screen = plain(&view.draw(&[], false, 120, 14));
+        let screen = plain(&view, &[], false, 120, 14);
         assert!(screen[4].contains("follower (slow-log)"), "{screen:#?}");
         assert_eq!(
             screen[6..10],
@@ -398,7 +415,7 @@ mod tests {
     fn stale_leader_is_not_shown() {
         let mut view = view_of(&[member("a", "leader", 9000)]);
         view.select(-3);
-        assert!(plain(&view.draw(&[], false, 80, 10))[0].starts_with("Pontoon  leader none"));
+        assert!(plain(&view, &[], false, 80, 10)[0].starts_with("Pontoon  leader none"));
     }
 
     #[test]

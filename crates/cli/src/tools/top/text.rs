@@ -1,60 +1,41 @@
-//! Styled text for a screen: colored spans, truncated or wrapped to the screen's width.
+//! Untrusted text for the screen: escaped, and truncated or wrapped to the screen's width.
+
+use ratatui::buffer::Buffer;
+use ratatui::layout::Rect;
+use ratatui::style::Style;
+use ratatui::text::{Line, Span};
+use ratatui::widgets::Widget;
 
 use crate::terminal::shown::shown;
 
-const RESET: &str = "\x1b[0m";
-pub const BOLD: &str = "\x1b[1m";
-pub const DIM: &str = "\x1b[2m";
-pub const REVERSED: &str = "\x1b[7m";
-pub const RED: &str = "\x1b[31m";
-pub const GREEN: &str = "\x1b[32m";
-pub const YELLOW: &str = "\x1b[33m";
+pub const PLAIN: Style = Style::new();
+pub const BOLD: Style = Style::new().bold();
+pub const DIM: Style = Style::new().dim();
+pub const RED: Style = Style::new().red();
+pub const GREEN: Style = Style::new().green();
+pub const YELLOW: Style = Style::new().yellow();
 
-/// Text in one style. `style` is the escape sequence before it, or empty.
-pub struct Span {
-    style: String,
-    text: String,
+pub fn span(style: Style, text: impl AsRef<str>) -> Span<'static> {
+    Span::styled(shown(text.as_ref()), style)
 }
 
-impl Span {
-    pub fn length(&self) -> usize {
-        length(&self.text)
-    }
+pub fn line(style: Style, text: impl AsRef<str>) -> Line<'static> {
+    span(style, text).into()
 }
 
-pub fn span(style: impl Into<String>, text: impl Into<String>) -> Span {
-    Span {
-        style: style.into(),
-        text: shown(&text.into()),
-    }
-}
-
-/// Joins spans to a line of at most `width` columns. A truncated line ends in `…`.
-pub fn line(spans: &[Span], width: usize) -> String {
-    let all: usize = spans.iter().map(Span::length).sum();
-    let mut room = if all > width {
-        width.saturating_sub(1)
-    } else {
-        width
-    };
-    let mut line = String::new();
-    for Span { style, text } in spans {
-        let text: String = text.chars().take(room).collect();
-        room -= length(&text);
-        if style.is_empty() || text.is_empty() {
-            line += &text
-        } else {
-            line += &format!("{style}{text}{RESET}")
+/// Draws the lines that fit into `area`. A truncated line ends in `…`.
+pub fn draw_lines(lines: &[Line<'_>], area: Rect, screen: &mut Buffer) {
+    for (line, row) in lines.iter().zip(area.rows()) {
+        line.render(row, screen);
+        if line.width() > usize::from(row.width) && !row.is_empty() {
+            screen[(row.right() - 1, row.y)].set_char('…');
         }
     }
-    if all > width && width > 0 {
-        line.push('…');
-    }
-    line
 }
 
-pub fn length(text: &str) -> usize {
-    text.chars().count()
+/// The number of columns that a text occupies.
+pub fn columns(text: &str) -> usize {
+    Span::raw(text).width()
 }
 
 /// Puts parts into lines of at most `width` columns, with `gap` between them. No part is split.
@@ -62,7 +43,7 @@ pub fn wrap<'a>(parts: impl IntoIterator<Item = &'a str>, gap: &str, width: usiz
     let mut lines: Vec<String> = Vec::new();
     for part in parts {
         match lines.last_mut() {
-            Some(line) if length(line) + length(gap) + length(part) <= width => {
+            Some(line) if columns(line) + columns(gap) + columns(part) <= width => {
                 line.push_str(gap);
                 line.push_str(part);
             }
@@ -77,13 +58,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_line_is_truncated_with_an_ellipsis() {
-        let spans = [span("", "leader "), span("\x1b[1m", "node1"), span("", " now")];
-        assert_eq!(line(&spans, 16), "leader \x1b[1mnode1\x1b[0m now");
-        assert_eq!(line(&spans, 15), "leader \x1b[1mnode1\x1b[0m n…");
-        assert_eq!(line(&spans, 10), "leader \x1b[1mno\x1b[0m…");
-        assert_eq!(line(&spans, 7), "leader…");
-        assert_eq!(line(&spans, 0), "");
+    fn lines_are_escaped_and_truncated_by_columns() {
+        let mut screen = Buffer::empty(Rect::new(0, 0, 7, 3));
+        let lines = ["leaders", "日本語日本", "\x1b[2J"].map(|text| line(PLAIN, text));
+        draw_lines(&lines, screen.area, &mut screen);
+        assert_eq!(screen, Buffer::with_lines(["leaders", "日本語…", "\\x1b[2J"]));
     }
 
     #[test]

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use pontoon_client::{Client, ClientError, Messages};
+use pontoon_client::{Client, ClientError};
 use pontoon_proto::status::cluster::ClusterSnapshot;
 
 use crate::terminal::context::Context;
-use crate::tools::doctor::probe::fetch_json;
+use crate::tools::status::{self, Updates};
 
 /// Most elections end sooner, and searches are at least this far apart.
 const SEARCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The client of a member, and its event stream.
-pub type Vantage = (Arc<Client>, Messages);
+pub type Vantage = (Arc<Client>, Updates);
 
 /// A member without a quorum cannot distinguish a partition from an outage. Returns one that has a quorum.
 pub async fn with_quorum(context: &Context, state: ClusterSnapshot) -> Option<Vantage> {
@@ -29,8 +29,7 @@ pub async fn any(context: &Context, state: &ClusterSnapshot) -> Result<Vantage, 
         return Ok(found);
     }
     context.client.leave_endpoint();
-    let pages = context.client.look("/ui/events").await?;
-    Ok((context.client.clone(), Messages::of(pages)))
+    Ok((context.client.clone(), Updates::open(&context.client).await?))
 }
 
 /// Queries the endpoints and the advertised URLs. Those may lead anywhere, so the member's ID must be listed.
@@ -40,12 +39,12 @@ async fn find(
     accepts: fn(&ClusterSnapshot) -> bool,
 ) -> Option<Vantage> {
     let connect = async |url: &String| {
-        let other: ClusterSnapshot = fetch_json(context, url, "/ui/state").await.filter(accepts)?;
+        let other = status::state_at(&context.options, url).await.filter(accepts)?;
         let id = other.here()?.id;
         state.members.iter().find(|member| member.id == id)?;
         let client = Arc::new(context.client.of(url).ok()?);
-        let pages = client.look("/ui/events").await.ok()?;
-        Some((client, Messages::of(pages)))
+        let updates = Updates::open(&client).await.ok()?;
+        Some((client, updates))
     };
     let advertised = state.members.iter().flat_map(|member| &member.urls);
     let urls = context.client.endpoints().iter().chain(advertised);
