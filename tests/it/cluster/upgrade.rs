@@ -197,7 +197,13 @@ async fn data_directory_of_0_1_0_keeps_its_mount_points() {
     let mut cluster = Cluster::prepare(1, &[]).await;
     let data_dir = cluster.members[0].data_dir();
     let mounts = ["wal", "state"].map(|name| Tmpfs::mount(data_dir.join(name)));
-    unpack("data-dir-1-killed.tar.gz", &data_dir);
+    let unpacked = cluster.dir().join("unpacked");
+    unpack("data-dir-1-killed.tar.gz", &unpacked);
+    let copied = Command::new("cp")
+        .arg("-r")
+        .args([&unpacked.join("."), &data_dir])
+        .status();
+    assert!(copied.unwrap().success());
     for _ in 0..2 {
         cluster.restart(0).await;
         assert_fixture_contents(&cluster).await;
@@ -243,14 +249,21 @@ async fn held_level_6_selects_the_previous_level_with_a_warning() {
 }
 
 #[test]
-#[ignore = "gate"]
+#[ignore = "needs the previous release"]
 async fn cluster_reaches_the_previous_level_while_a_member_is_down() {
-    let mut cluster = Cluster::prepare(3, &[]).await;
+    let mut cluster = Cluster::prepare(3, &["--max-feature-level=6"]).await;
+    for member in &mut cluster.members {
+        member.binary = previous_release().into();
+    }
+    cluster.start_all().await;
+    await_feature_level(&cluster, 6).await;
+    cluster.set_flags(&[]);
+    for member in 0..3 {
+        cluster.kill(member);
+        cluster.members[member].binary = BINARY.into();
+    }
     (0..2).for_each(|member| cluster.spawn(member));
-    wait_for(PATIENCE, "a write", || async {
-        cluster.client(0).put("k", "v").await.ok()
-    })
-    .await;
+    cluster.await_ready().await;
     await_feature_level(&cluster, PREVIOUS_LEVEL).await;
     cluster.restart(2).await;
     await_feature_level(&cluster, FEATURE_LEVEL).await;
@@ -355,19 +368,31 @@ async fn labels(cluster: &Cluster) -> Vec<String> {
         .collect()
 }
 
-/// A limit below the cluster's level has no effect.
 #[test]
 async fn format_5_data_directory_opens_with_its_labels() {
+    with_and_without_state("data-dir-5-killed.tar.gz", &[], async |mut cluster| {
+        cluster.restart(0).await;
+        let expected = (1..=60).rev().map(|number| format!("run-{number}"));
+        assert_eq!(
+            labels(&cluster).await,
+            Vec::from_iter(expected.chain([String::new()]))
+        );
+    })
+    .await;
+}
+
+/// A limit below the cluster's level has no effect.
+#[test]
+async fn format_6_data_directory_opens_with_its_tokens() {
     with_and_without_state(
-        "data-dir-5-killed.tar.gz",
-        &["--max-feature-level=6"],
+        "data-dir-6-killed.tar.gz",
+        &["--max-feature-level=7"],
         async |mut cluster| {
-            cluster.restart(0).await;
-            let expected = (1..=60).rev().map(|number| format!("run-{number}"));
-            assert_eq!(
-                labels(&cluster).await,
-                Vec::from_iter(expected.chain([String::new()]))
-            );
+            cluster.spawn(0);
+            for token in ["QojfBsAxkhKSPhSi.7", "JvLrgxRtdVVzYBRx.33"] {
+                assert!(is_valid(&cluster, 0, token).await, "{token}");
+            }
+            assert!(!is_valid(&cluster, 0, "abcdefghijklmnop.1").await);
             assert!(
                 cluster.members[0]
                     .log()
@@ -375,18 +400,6 @@ async fn format_5_data_directory_opens_with_its_labels() {
             );
         },
     )
-    .await;
-}
-
-#[test]
-async fn format_6_data_directory_opens_with_its_tokens() {
-    with_and_without_state("data-dir-6-killed.tar.gz", &[], async |mut cluster| {
-        cluster.spawn(0);
-        for token in ["QojfBsAxkhKSPhSi.7", "JvLrgxRtdVVzYBRx.33"] {
-            assert!(is_valid(&cluster, 0, token).await, "{token}");
-        }
-        assert!(!is_valid(&cluster, 0, "abcdefghijklmnop.1").await);
-    })
     .await;
 }
 
