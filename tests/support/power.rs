@@ -192,6 +192,10 @@ impl LoopDisk {
             assert!(began.elapsed() < PATIENCE, "{why}");
             std::thread::sleep(Duration::from_millis(10));
         }
+        // A mount namespace that another process has just created has a copy of the mount, which keeps the file
+        // system shut down. Removing the mount point detaches such copies.
+        std::fs::remove_dir(&self.path).unwrap();
+        std::fs::create_dir(&self.path).unwrap();
         self.mount().unwrap();
     }
 }
