@@ -20,14 +20,15 @@ use super::durable_fs::{cannot_write, create_dir_durably};
 use super::etcd_fence::has_etcd_data;
 use super::member_file::{MemberFile, log_without_member};
 use super::own_files::{self, OWN_DIR};
-use super::{migrate, wal_dir};
+use super::{aside, migrate, wal_dir};
 
 /// Returns the directory of the member's own files, and creates it if necessary. If unfenced etcd data
 /// remains afterwards, that directory is empty. The directory must be locked and migrated.
 pub(super) fn prepare(root: &Path) -> anyhow::Result<PathBuf> {
     let own = root.join(OWN_DIR);
     own_files::discard_if_etcd_ran_since(root)?;
-    if !MemberFile::exists(&own) && wal_dir::has_log(&root.join("wal")) {
+    // A member that was set aside may still have its log there.
+    if !MemberFile::exists(&own) && wal_dir::has_log(&root.join("wal")) && aside::list(root)?.is_empty() {
         bail!(log_without_member(root));
     }
     let create = || {
@@ -41,7 +42,7 @@ pub(super) fn prepare(root: &Path) -> anyhow::Result<PathBuf> {
 /// Returns the directory of an existing member's own files, without changing anything.
 pub(super) fn find(root: &Path) -> anyhow::Result<PathBuf> {
     let own = root.join(OWN_DIR);
-    // A read-only directory cannot be migrated.
+    // Only a starting member migrates this layout, because only it has `--wal-dir`.
     if migrate::has_top_level_member(root)? {
         ensure!(
             !MemberFile::exists(&own),

@@ -162,14 +162,13 @@ impl DataDir {
 
     /// Opens the directory of a stopped member, regardless of its name.
     pub fn open_offline(root: &Path, is_read_only: bool) -> anyhow::Result<DataDir> {
-        let mut path = layout::find(root)?;
+        let path = layout::find(root)?;
         let mut lock = DirLock::acquire(root)?;
         if is_read_only {
             lock.share_lock_file(&path)?;
         } else {
             // Otherwise the changes would make the member differ from its duplicates.
-            migrate::run(root, None)?;
-            path = layout::find(root)?;
+            migrate::from_0_2::run(root, None)?;
             lock.add_lock_file(&path)?;
         }
         Ok(DataDir {

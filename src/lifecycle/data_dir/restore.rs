@@ -144,7 +144,7 @@ fn check_unused(root: &Path) -> anyhow::Result<()> {
         ensure!(
             has_no_files(&entry.path())
                 || LEFTOVERS.contains(&name.as_str())
-                || migrate::is_leftover(root, &name)
+                || migrate::from_0_2::is_leftover(root, &name)
                 || name == "member" && is_unfinished(root),
             "--data-dir {} is not empty: it contains {name}; a restore creates a new member, so move the \
              old files away or choose another directory",

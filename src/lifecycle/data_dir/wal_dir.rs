@@ -52,7 +52,7 @@ pub(super) fn link(root: &Path, own: &Path, wal_dir: &Path) -> anyhow::Result<()
         }
         ensure!(
             !link.is_symlink() && has_log(&link) && has_log(&dir),
-            "{0}: this member's log is in {1}; to move it, while the member is stopped:\n  mv {1} {2} && \
+            "{0}: this member's log is in {1}; to move it, while the member is stopped:\n  mv -T {1} {2} && \
              ln -sfn {2} {3}",
             context(),
             present.display(),
@@ -108,7 +108,7 @@ pub(super) fn settle_duplicate(own: &Path) -> io::Result<()> {
 }
 
 /// The target is relative if it is inside the data directory, so that the data directory can be moved.
-pub(super) fn link_target(root: &Path, own: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
+fn link_target(root: &Path, own: &Path, dir: &Path) -> anyhow::Result<PathBuf> {
     let root = root.canonicalize()?;
     let own = own.canonicalize()?;
     let dir = dir.canonicalize()?;

@@ -12,12 +12,11 @@
 //! The files themselves are not converted: each reader accepts all earlier formats of its file.
 
 mod from_0_1;
-mod from_0_2;
+pub(super) mod from_0_2;
 
 use std::path::Path;
 
 pub(super) use self::from_0_1::has_member as has_top_level_member;
-pub(super) use self::from_0_2::is_leftover;
 
 /// Migrates the directory, if necessary. The caller must hold its [lock](super::durable_fs::DirLock).
 pub(super) fn run(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<()> {

@@ -1,9 +1,11 @@
 //! Moves a member that Pontoon 0.1.0 created from `--data-dir` into `member/pontoon/`.
 //!
-//! Releases up to 0.6.0 ran such a member in place, so it may have any of their files. A directory that cannot
-//! move, because it is a mount point or the `--wal-dir`, stays and is linked.
+//! Releases up to 0.6.0 ran such a member in place, so it may have any of their files. After each step, this
+//! release and 0.6.0 both find the whole member:
 //!
-//! `member.toml` moves last. Until then the member is found at the top level, and the next start continues.
+//! 1. `member/pontoon/` gets links to the directories, and copies of the files.
+//! 2. It gets `member.toml`, and is the member from then on. The original files are removed.
+//! 3. Each directory is exchanged with its link. If that is not possible, as for a mount point, the link stays.
 //!
 //! `member/` may hold another member, for example if etcd ran between two starts of Pontoon. The member at the
 //! top level is then discarded if it has no cluster, as it has neither voted nor accepted a write. Otherwise
@@ -12,13 +14,14 @@
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use pontoon_archive::backup::Backup;
 use pontoon_proto::message;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::from_0_2::TopLevel;
 use crate::lifecycle::data_dir::duplicate::{is_duplicate, leads_into};
@@ -26,31 +29,25 @@ use crate::lifecycle::data_dir::durable_fs::{
     DirLock, cannot_write, create_dir_durably, ignore_missing, rename_dir, sync_dir,
 };
 use crate::lifecycle::data_dir::etcd_fence::{self, has_etcd_data};
-use crate::lifecycle::data_dir::member_file::MemberFile;
+use crate::lifecycle::data_dir::member_file::{COPY, MemberFile};
 use crate::lifecycle::data_dir::own_files::{self, OWN_DIR};
-use crate::lifecycle::data_dir::wal_dir::link_target;
-use crate::lifecycle::data_dir::{RESTORE_MARKER, initial_state};
+use crate::lifecycle::data_dir::{RESTORE_MARKER, initial_state, wal_dir};
+use crate::raft::snapshot::parse_value_file_name;
 
-/// The names that releases up to 0.6.0 used, apart from those with a number and those in [`LAST`].
-const NAMES: [&str; 15] = [
-    "wal",
-    "wal.duplicate",
-    "snapshots",
-    "state",
-    "state.damaged",
+const DIRECTORIES: [&str; 3] = ["wal", "snapshots", "state"];
+/// The files that releases up to 0.6.0 wrote, apart from `member.toml` and value files.
+const FILES: [&str; 9] = [
+    COPY,
     "running",
     "nospace",
     "diverged",
-    "diverged-state",
     "archives.json",
     "archives-used.json",
     "voter-pools.json",
-    "spool",
     "restored.snapshot",
-    "restored.snapshot.new",
+    RESTORE_MARKER,
 ];
-/// These identify the member. The marker of an unfinished restore may be the only one of them.
-const LAST: [&str; 3] = ["member.copy", "member.toml", RESTORE_MARKER];
+const MEMBER_FILE: &str = "member.toml";
 
 /// Whether Pontoon 0.1.0 created a member here, or started to.
 pub fn has_member(root: &Path) -> anyhow::Result<bool> {
@@ -68,9 +65,10 @@ pub(super) fn run(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<()> {
     if resolve_conflict(root)? == Verdict::Discard {
         own_files::discard(root).with_context(|| cannot_write(root))?;
     } else {
-        for name in plan(root)? {
-            let context = || format!("cannot move {} into {OWN_DIR}", root.join(&name).display());
-            move_inside(root, &name, wal_dir).with_context(context)?;
+        let context = || format!("cannot move the member in {} into {OWN_DIR}", root.display());
+        prepare(root).with_context(context)?;
+        for step in plan(root, wal_dir).with_context(context)? {
+            step.run(root).with_context(context)?;
         }
         tracing::info!("moved the files of a member that Pontoon 0.1.0 created into {OWN_DIR}");
     }
@@ -113,55 +111,111 @@ fn was_taken_over(root: &Path) -> anyhow::Result<bool> {
     Ok(hash.is_ok_and(|hash| hash == origin.hash))
 }
 
-/// The entries of `--data-dir` that belong to the member, in the order in which they move.
-fn plan(root: &Path) -> anyhow::Result<Vec<String>> {
-    let context = || format!("cannot read --data-dir {}", root.display());
-    let mut present = Vec::new();
-    for entry in std::fs::read_dir(root).with_context(context)? {
-        present.extend(entry.with_context(context)?.file_name().into_string());
+fn prepare(root: &Path) -> io::Result<()> {
+    wal_dir::settle_duplicate(root)?;
+    create_dir_durably(&root.join("member"))?;
+    if let Ok(member) = MemberFile::read(root) {
+        // If etcd could run after a crash, `member/pontoon/` would be discarded, and the data through its links.
+        if member.has_cluster() {
+            etcd_fence::raise(root)?;
+        }
+        // The log's volume may not be mounted yet. With a link, the log is found once it is.
+        if member.has_log && root.join("wal").symlink_metadata().is_err() {
+            create_dir_durably(&root.join("wal"))?;
+        }
     }
-    let is_data = |name: &str| NAMES.contains(&name) || name.ends_with(".values");
-    let data = present.iter().map(String::as_str).filter(|name| is_data(name));
-    let last = LAST
-        .into_iter()
-        .filter(|name| present.iter().any(|entry| entry == name));
-    Ok(data.chain(last).map(String::from).collect())
+    create_dir_durably(&root.join(OWN_DIR))
 }
 
-/// Each move is synced, so that a power loss cannot keep a later one and undo an earlier one.
-fn move_inside(root: &Path, name: &str, wal_dir: Option<&Path>) -> anyhow::Result<()> {
-    let own = root.join(OWN_DIR);
-    create_dir_durably(&root.join("member"))?;
-    create_dir_durably(&own)?;
-    let (from, to) = (root.join(name), own.join(name));
-    let link = || -> anyhow::Result<()> {
-        if !leads_into(&to, &from) {
-            symlink(link_target(root, &own, &from)?, &to)?;
-        }
-        Ok(sync_dir(&own)?)
+fn plan(root: &Path, wal_dir: Option<&Path>) -> io::Result<Vec<Step>> {
+    let mut files = Vec::from(FILES.map(String::from));
+    for entry in std::fs::read_dir(root)? {
+        let name = entry?.file_name().into_string().ok();
+        files.extend(name.filter(|name| parse_value_file_name(name).is_some()));
+    }
+    let exists = |name: &&str| root.join(name).symlink_metadata().is_ok();
+    let directories = Vec::from_iter(DIRECTORIES.into_iter().filter(exists));
+    let may_move = |name: &&str| {
+        let dir = root.join(name);
+        // An empty directory may be the mount point of a volume that is not mounted yet.
+        let has_files = std::fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some());
+        has_files && !dir.is_symlink() && !wal_dir.is_some_and(|wal_dir| leads_into(wal_dir, &dir))
     };
-    // The second case is a mount point that an interrupted attempt has already linked.
-    let must_stay =
-        wal_dir.is_some_and(|dir| leads_into(dir, &from)) || (to.is_symlink() && !from.is_symlink());
-    if must_stay {
-        return link();
-    }
-    if from.is_symlink() {
-        // Renaming the link would change the meaning of a relative target.
-        link()?;
-        std::fs::remove_file(&from)?;
-    } else if to.is_dir() && is_duplicate(&from, &to)? {
-        // On overlayfs, `rename_dir` was interrupted before it had removed the source.
-        std::fs::remove_dir_all(&from)?;
-    } else {
-        match rename_dir(&from, &to) {
-            // The directory is a mount point.
-            Err(error) if error.kind() == ErrorKind::ResourceBusy => return link(),
-            renamed => renamed?,
+
+    let mut steps = Vec::from_iter(directories.iter().copied().map(Step::Link));
+    steps.extend(files.iter().cloned().map(Step::Copy));
+    // A copy that outlived `member.toml` would restore the member at the top level.
+    steps.push(Step::Remove(COPY.into()));
+    steps.push(Step::Copy(MEMBER_FILE.into()));
+    steps.push(Step::Remove(MEMBER_FILE.into()));
+    steps.extend(files.into_iter().map(Step::Remove));
+    steps.extend(directories.into_iter().filter(may_move).map(Step::Exchange));
+    Ok(steps)
+}
+
+/// Each step names an entry of `--data-dir`.
+enum Step {
+    Link(&'static str),
+    Copy(String),
+    Remove(String),
+    Exchange(&'static str),
+}
+
+impl Step {
+    /// Each step is synced, so that a power loss cannot keep a later step and undo an earlier one.
+    fn run(&self, root: &Path) -> io::Result<()> {
+        let own = root.join(OWN_DIR);
+        match self {
+            Step::Link(name) => {
+                if own.join(name).is_symlink() {
+                    std::fs::remove_file(own.join(name))?;
+                }
+                symlink(path_to_root(root)?.join(name), own.join(name))?;
+            }
+            Step::Copy(name) => copy(&root.join(name), &own.join(name))?,
+            Step::Remove(name) => ignore_missing(std::fs::remove_file(root.join(name)))?,
+            Step::Exchange(name) => {
+                let outside = root.join(name);
+                match renameat_with(CWD, &outside, CWD, own.join(name), RenameFlags::EXCHANGE) {
+                    Ok(()) => std::fs::remove_file(outside)?,
+                    Err(error) => tracing::info!(name, %error, "linked a directory that cannot move"),
+                }
+            }
         }
+        sync_dir(&own)?;
+        sync_dir(root)
     }
-    sync_dir(&own)?;
-    Ok(sync_dir(root)?)
+}
+
+/// The path from the member's own directory. It is relative, so that `--data-dir` can be moved, unless `member/`
+/// is a link.
+fn path_to_root(root: &Path) -> io::Result<PathBuf> {
+    if root.join("member").is_symlink() {
+        root.canonicalize()
+    } else {
+        Ok(PathBuf::from("../.."))
+    }
+}
+
+/// Atomically gives `to` the content of `from`. If that is missing, so is `to` afterwards, because 0.6.0 may have
+/// run since an interrupted attempt. Only the copy of `member.toml` stays, which may be the last intact one.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.try_exists()? {
+        if to.ends_with(COPY) {
+            return Ok(());
+        }
+        return ignore_missing(std::fs::remove_file(to));
+    }
+    let partial = to.with_file_name("moving");
+    ignore_missing(std::fs::remove_file(&partial))?;
+    // A hard link needs no space, but `member/` may be on another file system.
+    if std::fs::hard_link(from, &partial).is_err() {
+        std::fs::copy(from, &partial)?;
+        std::fs::File::open(&partial)?.sync_all()?;
+    }
+    std::fs::rename(&partial, to)?;
+    // The rename does nothing if an earlier attempt has linked the same file.
+    ignore_missing(std::fs::remove_file(partial))
 }
 
 /// Pontoon 0.1.0 kept the certificates of `--auto-tls` in `tls/`. Clients trust them, and may have that path.
@@ -169,7 +223,9 @@ fn link_certificates(root: &Path) -> io::Result<()> {
     for port in ["client", "peer"] {
         let old = Path::new("tls").join(port);
         let new = root.join("fixtures").join(port);
-        if !root.join(&old).join("cert.pem").exists() || leads_into(&new, &root.join(&old)) {
+        let dir = root.join(&old);
+        // A copy of `--data-dir` may have followed the link.
+        if !dir.join("cert.pem").exists() || leads_into(&new, &dir) || is_duplicate(&dir, &new)? {
             continue;
         }
         // Nothing is synced, because the next start repeats these steps.

@@ -71,7 +71,7 @@ impl TopLevel {
     }
 }
 
-pub(super) fn run(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<()> {
+pub fn run(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<()> {
     let steps = plan(root, wal_dir)?;
     if steps.is_empty() {
         return Ok(());
