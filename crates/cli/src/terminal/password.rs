@@ -1,17 +1,22 @@
 //! Password prompts, without echo.
+//!
+//! `rpassword` is not used, because it silently drops a tab from a password, and needs a controlling terminal.
 
 use std::io::{BufRead, IsTerminal, Write};
 
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
+
 use super::error::CommandError;
 
-/// As with etcdctl, a script can provide the password on stdin.
 pub fn prompt(question: &str) -> Result<String, CommandError> {
-    if std::io::stdin().is_terminal() {
-        return rpassword::prompt_password(question).map_err(cannot_read);
+    let mut stderr = std::io::stderr();
+    let _ = write!(stderr, "{question}").and_then(|()| stderr.flush());
+    let echo_disabled = EchoDisabled::start();
+    let line = read_line();
+    if echo_disabled.is_some() {
+        let _ = writeln!(stderr);
     }
-    // The password can be read even if stderr is closed.
-    let _ = write!(std::io::stderr(), "{question}");
-    read_line()
+    line
 }
 
 /// Prompts twice, because the user cannot see typos.
@@ -30,13 +35,30 @@ pub fn prompt_twice(user: &str) -> Result<String, CommandError> {
 
 pub fn read_line() -> Result<String, CommandError> {
     let mut line = String::new();
-    std::io::stdin()
-        .lock()
-        .read_line(&mut line)
-        .map_err(cannot_read)?;
+    let read = std::io::stdin().lock().read_line(&mut line);
+    read.map_err(|error| CommandError::invalid_input(format!("cannot read the password: {error}")))?;
     Ok(line.trim_end_matches(['\r', '\n']).to_string())
 }
 
-fn cannot_read(error: std::io::Error) -> CommandError {
-    CommandError::invalid_input(format!("cannot read the password: {error}"))
+/// Disables terminal echo until dropped. Holds the terminal's original settings.
+struct EchoDisabled(Termios);
+
+impl EchoDisabled {
+    fn start() -> Option<EchoDisabled> {
+        let stdin = std::io::stdin();
+        if !stdin.is_terminal() {
+            return None;
+        }
+        let original = tcgetattr(&stdin).ok()?;
+        let mut without_echo = original.clone();
+        without_echo.local_modes.remove(LocalModes::ECHO);
+        tcsetattr(&stdin, OptionalActions::Flush, &without_echo).ok()?;
+        Some(EchoDisabled(original))
+    }
+}
+
+impl Drop for EchoDisabled {
+    fn drop(&mut self) {
+        let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &self.0);
+    }
 }

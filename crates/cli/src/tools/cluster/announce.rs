@@ -20,7 +20,6 @@ use crate::tools::status;
 const LOG_TAIL_LINES: usize = 10;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A member waits one second for the status of a paused peer.
 
 /// How to use the cluster.
 pub fn welcome(cluster: &LocalCluster, dir: &Path) -> String {
