@@ -49,7 +49,7 @@ pub(super) fn check(reports: Reports<'_>, health: &mut ClusterHealth) {
     }
     if reports.0.len() > 1 {
         // A disk that is reported as full has no room for a snapshot either.
-        let findings = reports.merged(|status| snapshot(status).filter(|_| disk(status).is_none()));
+        let findings = reports.merged(|status| snapshot(status).filter(|_| status.disk_shortage.is_none()));
         health.findings.extend(findings);
     }
     health.findings.extend(reports.merged(cleared_alarm));
