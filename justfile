@@ -113,6 +113,16 @@ test-api-server program="target/tools/kubernetes-latest/bin/kube-apiserver": bui
 test-kubeadm binary="target/debug/pontoon": previous-release build
     PYTHONPATH=tests/kubernetes tests/kubernetes/sandbox.py python3 -m kubeadm {{ quote(binary) }} {{ previous_binary }}
 
+# Fill larger volumes and a larger memory than the full tier does; a release step (needs root, and 24 GiB in target/)
+test-sizes: optimized-server build
+    #!/usr/bin/env bash
+    set -euo pipefail
+    export PONTOON_MEMBER_BINARY=$PWD/target/programs/pontoon-optimized
+    for mib in 256 512 2048 8192; do
+        PONTOON_VOLUME_MIB=$mib cargo test --locked --test it storage::full_volume:: -- --ignored
+    done
+    PONTOON_MEMORY_MIB=512 PONTOON_TEST_TIMEOUT=1800 cargo test --locked --test it storage::memory::sweep:: -- --ignored
+
 # Test consensus and the server
 [group("areas")]
 test-raft: (suite "unit") (suite "faults") (suite "cluster") test-simulator

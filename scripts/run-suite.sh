@@ -52,7 +52,8 @@ unit) run --lib --skip simulation::runner:: --skip simulation::script:: ;;
     fi
     select_tests --test=it "^$1::"
     # Each of these tests needs the whole machine. It would starve the others, or spend its time limit waiting for them.
-    exclusive='^overload::|^storage::memory::cgroup::|^faults::failover::(adaptive_timeout|different_settings|slow_links)::'
+    exclusive='^overload::|^storage::(full_volume|memory::(cgroup|sweep))::'
+    exclusive+='|^faults::failover::(adaptive_timeout|different_settings|slow_links)::'
     exclusive+='|^compat::drop_in::commands::many_command_lines|^compat::(alerts|endpoints)::'
     exclusive+='|^cli::verdicts::|^client::failover::every_call_survives'
     exclusive+='|^operations::page::(page_shows_a_failover|faults_injected)|^operations::scenarios::scenarios_lose'

@@ -1,6 +1,6 @@
 //! Clients fill real ext4 volumes until NOSPACE, and the manual's remedy restores writes.
 //!
-//! The images are in the target directory, because those of the largest test take 24 GiB.
+//! `PONTOON_VOLUME_MIB` selects the size of a volume. The images are in the target directory, because they can be large.
 
 use std::time::Duration;
 
@@ -12,8 +12,10 @@ use pontoon::pb::etcdserverpb::request_op::Request as Op;
 use pontoon::pb::etcdserverpb::{DeleteRangeRequest, TxnRequest};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use tokio::runtime::Runtime;
 
 use crate::support::cluster::{Cluster, PATIENCE};
+use crate::support::from_env;
 use crate::support::process::wait_for;
 use crate::support::rpc::{Client, Request, op, put_request};
 
@@ -23,31 +25,23 @@ const MAX_PUTS: usize = 100;
 /// The remedy deletes the keys before this one, which are half of the keys in every value file.
 const MIDDLE: &str = "fill/5";
 
-/// One test for each size and number of members, so that each can run alone.
-macro_rules! tests {
-    ($($name:ident: $members:literal, $mib:literal;)*) => {$(
-        #[test]
-        #[ignore = "slow"]
-        fn $name() {
-            tokio::runtime::Runtime::new().unwrap().block_on(fill_and_recover($members, $mib));
-        }
-    )*};
+/// The reserves take the largest share of a small volume, and it fills soonest.
+const DEFAULT_MIB: u64 = 128;
+
+#[test]
+#[ignore = "needs root, mkfs.ext4 and loop devices"]
+fn one_member_recovers_from_a_full_volume() {
+    Runtime::new().unwrap().block_on(fill_and_recover(1));
 }
 
-tests! {
-    one_member_recovers_on_128_mib: 1, 128;
-    one_member_recovers_on_256_mib: 1, 256;
-    one_member_recovers_on_512_mib: 1, 512;
-    one_member_recovers_on_2_gib: 1, 2048;
-    one_member_recovers_on_8_gib: 1, 8192;
-    three_members_recover_on_128_mib: 3, 128;
-    three_members_recover_on_256_mib: 3, 256;
-    three_members_recover_on_512_mib: 3, 512;
-    three_members_recover_on_2_gib: 3, 2048;
-    three_members_recover_on_8_gib: 3, 8192;
+#[test]
+#[ignore = "needs root, mkfs.ext4 and loop devices"]
+fn three_members_recover_from_full_volumes() {
+    Runtime::new().unwrap().block_on(fill_and_recover(3));
 }
 
-async fn fill_and_recover(members: usize, mib: u64) {
+async fn fill_and_recover(members: usize) {
+    let mib = from_env("PONTOON_VOLUME_MIB", DEFAULT_MIB);
     // The limit of each step. It allows for 2 MiB/s, as the members are not optimized and share a disk.
     let limit = 4 * PATIENCE + Duration::from_secs(mib / 2);
     let images = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

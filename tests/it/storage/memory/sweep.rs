@@ -4,6 +4,7 @@ use std::cell::Cell;
 
 use super::*;
 use crate::storage::reclaim::compact;
+use crate::support::from_env;
 
 /// Shares of the memory for keys. With 512 MiB, the first is the largest state alongside which a snapshot is loaded.
 const PERCENTS: [u64; 6] = [7, 30, 45, 65, 80, 97];
@@ -76,7 +77,11 @@ impl Sweep {
     }
 }
 
-async fn sweep(limit_mib: u64) {
+/// `just test-sizes` repeats this with 512 MiB.
+#[test(multi_thread)]
+#[ignore = "slow"]
+async fn any_number_of_keys_is_loaded_within_the_memory_limit() {
+    let limit_mib = from_env("PONTOON_MEMORY_MIB", 128);
     let limit = format!("--memory-limit={limit_mib}MiB");
     let mut cluster = Cluster::prepare_alone(3, &[&limit, LARGE_TXNS, "--election-timeout=5000"]).await;
     cluster.start_all().await;
@@ -110,16 +115,4 @@ async fn sweep(limit_mib: u64) {
         .await;
     let has_restarted = sweep.cluster.members[replica].log().contains("restarting");
     assert_eq!(has_restarted, limit_mib == 128);
-}
-
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn any_number_of_keys_is_loaded_within_128_mib() {
-    sweep(128).await;
-}
-
-#[test(multi_thread)]
-#[ignore = "slow"]
-async fn any_number_of_keys_is_loaded_within_512_mib() {
-    sweep(512).await;
 }
