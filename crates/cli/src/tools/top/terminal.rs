@@ -2,13 +2,17 @@
 
 use std::io;
 
-use ratatui::DefaultTerminal;
+use ratatui::backend::CrosstermBackend;
 use ratatui::buffer::Buffer;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyModifiers};
+use ratatui::layout::Rect;
+use ratatui::{DefaultTerminal, TerminalOptions, Viewport};
 use tokio::sync::mpsc;
 
 /// Keys that are not processed yet. When the queue is full, reading waits.
 const KEY_QUEUE: usize = 16;
+/// For a terminal that reports no size, such as a serial console.
+const DEFAULT_AREA: Rect = Rect::new(0, 0, 80, 24);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Key {
@@ -28,7 +32,12 @@ pub struct Terminal(DefaultTerminal);
 
 impl Terminal {
     pub fn start() -> io::Result<(Terminal, mpsc::Receiver<Key>)> {
-        let terminal = Terminal(ratatui::try_init()?);
+        let mut terminal = Terminal(ratatui::try_init()?);
+        if terminal.0.get_frame().area().is_empty() {
+            let viewport = Viewport::Fixed(DEFAULT_AREA);
+            let backend = CrosstermBackend::new(io::stdout());
+            terminal.0 = DefaultTerminal::with_options(backend, TerminalOptions { viewport })?;
+        }
         let (sender, keys) = mpsc::channel(KEY_QUEUE);
         std::thread::spawn(move || read_keys(&sender));
         Ok((terminal, keys))
