@@ -240,7 +240,7 @@ async fn errors_are_counted_by_code_and_reported() {
     let output = Bench::new(&cluster)
         .output("put --total 3 --pids 4294967295")
         .await;
-    assert!(String::from_utf8_lossy(&output.stderr).contains("cannot read /proc/4294967295/stat"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("cannot read process 4294967295"));
 }
 
 #[test]
