@@ -17,10 +17,15 @@ pub(super) mod from_0_2;
 use std::path::Path;
 
 pub(super) use self::from_0_1::has_member as has_top_level_member;
+use super::member_file::MemberFile;
+use super::own_files::OWN_DIR;
 
 /// Migrates the directory, if necessary. The caller must hold its [lock](super::durable_fs::DirLock).
 pub(super) fn run(root: &Path, wal_dir: Option<&Path>) -> anyhow::Result<()> {
-    super::member_file::MemberFile::restore_if_missing(root)?;
+    // Otherwise a copy at the top level is left over from an interrupted migration.
+    if !MemberFile::exists(&root.join(OWN_DIR)) {
+        MemberFile::restore_if_missing(root)?;
+    }
     // Duplicates that a copy made of 0.2.0's links must be gone before they are mistaken for a member.
     from_0_2::run(root, wal_dir)?;
     from_0_1::run(root, wal_dir)

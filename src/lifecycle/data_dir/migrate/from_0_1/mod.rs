@@ -35,9 +35,8 @@ use crate::lifecycle::data_dir::{RESTORE_MARKER, initial_state, wal_dir};
 use crate::raft::snapshot::parse_value_file_name;
 
 const DIRECTORIES: [&str; 3] = ["wal", "snapshots", "state"];
-/// The files that releases up to 0.6.0 wrote, apart from `member.toml` and value files.
-const FILES: [&str; 9] = [
-    COPY,
+/// The files that releases up to 0.6.0 wrote, apart from `member.toml`, its copy and value files.
+const FILES: [&str; 8] = [
     "running",
     "nospace",
     "diverged",
@@ -144,7 +143,9 @@ fn plan(root: &Path, wal_dir: Option<&Path>) -> io::Result<Vec<Step>> {
 
     let mut steps = Vec::from_iter(directories.iter().copied().map(Step::Link));
     steps.extend(files.iter().cloned().map(Step::Copy));
-    // A copy that outlived `member.toml` would restore the member at the top level.
+    // 0.6.0 restores a missing `member.toml` from its copy. So that must not arrive before the other files, nor
+    // outlive the original.
+    steps.push(Step::Copy(COPY.into()));
     steps.push(Step::Remove(COPY.into()));
     steps.push(Step::Copy(MEMBER_FILE.into()));
     steps.push(Step::Remove(MEMBER_FILE.into()));
