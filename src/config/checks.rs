@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use pontoon_proto::input::ClusterSelector;
-use pontoon_store::state::PREVIOUS_LEVEL;
 use pontoon_transport::dns::parse_servers;
 use pontoon_transport::tls::protocol::is_weak;
 
@@ -19,8 +18,10 @@ use super::settings::{SETTINGS, Support};
 use super::sources::Values;
 use super::{feature_gates, kind, tls};
 
-/// The manual of 0.6.0 recommended this level. It is accepted, but selects that release's own level.
-const LOWEST_HELD_LEVEL: u32 = 6;
+/// The level of 0.6.0, because a downgrade goes back one release.
+const LOWEST_HELD_LEVEL: u32 = 7;
+/// The manual of 0.6.0 recommended this level, so it is accepted, and selects the lowest one.
+const OUTDATED_HELD_LEVEL: u32 = 6;
 /// The quota if none is set, as in etcd.
 const DEFAULT_QUOTA: u64 = 2 << 30;
 /// The upper bound of `--max-request-bytes`: a log entry must fit into a message between members.
@@ -183,9 +184,9 @@ impl Values {
             return Ok(None);
         }
         match self.get("max-feature-level").trim().parse::<u32>() {
-            Ok(level) if level >= LOWEST_HELD_LEVEL => Ok(Some(level.max(PREVIOUS_LEVEL))),
+            Ok(level) if level >= OUTDATED_HELD_LEVEL => Ok(Some(level.max(LOWEST_HELD_LEVEL))),
             _ => bail!(
-                "{}: must be a feature level of at least {PREVIOUS_LEVEL}, which is that of 0.6.0",
+                "{}: must be a feature level of at least {LOWEST_HELD_LEVEL}, which is that of 0.6.0",
                 self.label("max-feature-level")
             ),
         }
@@ -227,10 +228,10 @@ impl Values {
                 "{label} is not between 4 and 31: using {DEFAULT_BCRYPT_COST}"
             ));
         }
-        if self.get("max-feature-level").trim().parse() == Ok(LOWEST_HELD_LEVEL) {
+        if self.get("max-feature-level").trim().parse() == Ok(OUTDATED_HELD_LEVEL) {
             let label = self.label("max-feature-level");
             warnings.push(format!(
-                "{label} is too low: using {PREVIOUS_LEVEL}, because a downgrade can only go back to 0.6.0"
+                "{label} is too low: using {LOWEST_HELD_LEVEL}, because a downgrade can only go back to 0.6.0"
             ));
         }
         warnings.extend(self.missing_from_initial_cluster());
